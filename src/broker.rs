@@ -40,7 +40,7 @@ pub(crate) const CLUSTER_DIRECTORY: &str = "~cluster";
 /// Files of the first version of annals. They had no topics of these names.
 const OLD_FILES: [&str; 2] = ["catalog", "manifest"];
 
-/// How a broker is opened.
+/// The options with which a broker is opened.
 ///
 /// ```
 /// use annals::{BrokerOptions, Clock, Maintenance, Timestamp, TopicOptions};
@@ -70,52 +70,68 @@ pub(crate) trait Peers: fmt::Debug + Send + Sync {
 }
 
 impl BrokerOptions {
-    /// The options of [`Broker::open`].
+    /// The default options, which [`Broker::open`] uses.
     pub fn new() -> Self {
         Self::default()
     }
 
     setters! {
-        /// The space that all topics together may take on the disk. The default is no limit.
+        /// Limits the disk space of all topics together, in bytes.
+        ///
+        /// The default is no limit.
         ///
         /// At the limit, the oldest complete files are deleted, also before their retention is over. The retention `Forever` keeps them. If
         /// there is nothing to delete, appends fail with [`NoSpace`](ErrorKind::NoSpace).
         ///
-        /// Each partition takes 20 KiB more for what is not records. To count their files, all partitions are opened together with the broker.
+        /// Each partition takes 20 KiB more for its metadata. To count their files, all partitions are opened together with the broker.
         disk_bytes_max: u64 => shared.limits.disk_bytes_max;
 
-        /// How many bytes may wait for a sync. The default is 512 MiB.
+        /// How many bytes may wait for a sync.
         ///
-        /// An append that finds more of them waits for the disk, whatever its durability is.
+        /// The default is 512 MiB.
+        ///
+        /// Above this limit, an append waits for the disk, whatever its durability is.
         unsynced_bytes_max: u64 => shared.limits.unsynced_bytes_max;
 
-        /// How many partitions keep a file open. The default is half of the files that the process may open.
+        /// How many partitions keep a file open.
+        ///
+        /// The default is half of the files that the process may open.
         ///
         /// There can be any number of partitions: the one that was not used for the longest time is closed, and opened again when it is needed.
         open_files_max: usize => shared.limits.open_files_max;
 
-        /// How long the offsets of a group are kept after its last member has left. The default is 7 days.
+        /// How long a group without members keeps its committed offsets.
         ///
-        /// A consumer that has the group by `assign` is no member. Then they are kept so long after its last commit, also while it runs.
+        /// The default is 7 days.
+        ///
+        /// A consumer that uses `assign` is no member. Its offsets are kept for this time after its last commit, even while it still runs.
         #[doc(alias = "offsets.retention.minutes")]
         offsets_retention: Duration => offsets_retention;
 
-        /// How files are written. [`BrokerOptions::open_in`] leaves this to the directory.
+        /// How files are written.
+        ///
+        /// The default is [`WriteMode::Automatic`]. [`BrokerOptions::open_in`] ignores this option, and uses the mode of the directory.
         write_mode: WriteMode => shared.write_mode;
 
-        /// Who does the work that nobody waits for. The default is two background threads.
+        /// Whether background threads do delayed work, such as syncs and retention.
+        ///
+        /// The default is [`Maintenance::Background`]: two threads at most.
         maintenance: Maintenance => shared.maintenance;
 
-        /// Where the time comes from. The default is the clock of the system.
+        /// The source of time.
+        ///
+        /// The default is the clock of the system.
         clock: Clock => shared.clock;
 
-        /// Makes all random numbers the same in each run. The default is another seed for each broker.
+        /// Makes all random numbers the same in each run.
         ///
-        /// This is for simulations. Topics with the same random numbers can be taken for each other, so each start needs a seed of its own.
+        /// The default is another seed for each broker.
+        ///
+        /// This is for simulations. Topics with the same random numbers can be confused, so each start needs a seed of its own.
         seed: u64 => shared.seed;
     }
 
-    /// Opens the broker in the directory at `path`, which is created if there is none.
+    /// Opens the broker at `path`, and creates the directory if it is missing.
     ///
     /// # Errors
     /// As for [`Broker::open`].
@@ -124,7 +140,7 @@ impl BrokerOptions {
         self.open_in(Arc::new(directory))
     }
 
-    /// Opens the broker in a directory, on whatever disk that is.
+    /// Opens the broker in a [`Directory`], for example on a simulated disk.
     ///
     /// # Errors
     /// As for [`Broker::open`].
@@ -146,10 +162,12 @@ impl BrokerOptions {
         self.open_with(directory, Some(lock))
     }
 
-    /// Opens a new broker in memory, for tests. Its records are gone when it is dropped.
+    /// Opens a new broker in memory, for tests.
+    ///
+    /// Its records are gone when it is dropped.
     ///
     /// # Errors
-    /// `Io` if the background thread cannot be started.
+    /// `Io` if the background thread cannot be started. With the option `cluster`, also the errors that are listed there.
     #[cfg(feature = "sim")]
     pub fn open_in_memory(self) -> Result<Broker> {
         let disk = crate::disk::SimDisk::new(self.shared.seed.unwrap_or(0));
@@ -212,7 +230,9 @@ fn refuse_others(directory: &dyn Directory) -> Result<()> {
     Ok(())
 }
 
-/// A directory of topics, with the groups that read them. Clones are the same broker.
+/// A directory of topics, with the groups that read them.
+///
+/// Clones are the same broker.
 ///
 /// ```
 /// use annals::{Broker, Record, TopicOptions};
@@ -264,13 +284,15 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// What a broker has at one moment.
+/// The figures of a broker at one moment, from [`Broker::stats`].
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct BrokerStats {
     /// The number of topics.
     pub topic_count: usize,
-    /// The partitions that were used since the broker was opened. One that cannot be opened is missing.
+    /// The partitions that were used since the broker was opened.
+    ///
+    /// A partition that cannot be opened is left out.
     pub partitions: Vec<(TopicPartition, Result<PartitionStats>)>,
 }
 
@@ -278,7 +300,7 @@ impl Broker {
     /// The largest number of topics.
     pub const TOPICS_MAX: usize = 100_000;
 
-    /// Opens the broker in the directory at `path`, which is created if there is none.
+    /// Opens the broker at `path`, and creates the directory if it is missing.
     ///
     /// The broker belongs to the process that opens it. A program that forks has to fork first: every call in a forked child fails.
     ///
@@ -292,7 +314,7 @@ impl Broker {
         BrokerOptions::new().open(path)
     }
 
-    /// Opens the broker at `path` for reading, also while another process writes to it.
+    /// Opens the broker at `path` for reading, even while another process writes.
     ///
     /// This takes no lock and changes nothing. Each call looks at what the writer has done meanwhile, so new topics and records are found.
     /// All methods that write fail with [`ReadOnly`](ErrorKind::ReadOnly). A member of a group reads the topics and partitions that were there
@@ -304,7 +326,7 @@ impl Broker {
         BrokerOptions::new().open_read_only(path)
     }
 
-    /// The options of a broker.
+    /// The default options, to change them and then open a broker.
     pub fn options() -> BrokerOptions {
         BrokerOptions::new()
     }
@@ -314,7 +336,12 @@ impl Broker {
     /// A name consists of 1 to 249 letters, digits, `.`, `_` and `-`. A broker has up to 100,000 topics.
     ///
     /// # Errors
-    /// `AlreadyExists` if there is one of this name, `InvalidInput` if the name or an option is not possible, `TooLarge` if there are too many.
+    /// - `AlreadyExists`: there is a topic of this name.
+    /// - `InvalidInput`: the name or an option is invalid.
+    /// - `TooLarge`: the broker has too many topics.
+    /// - `ReadOnly`, `Closed`: this handle cannot write.
+    /// - `NoSpace`, `Io`: the files cannot be written.
+    /// - `Unavailable`, `OutcomeUnknown`: the other brokers of a cluster have not answered in time.
     pub fn create_topic(&self, name: &str, options: TopicOptions) -> Result<Topic> {
         refuse_own(name)?;
         options.check()?;
@@ -329,10 +356,12 @@ impl Broker {
         Ok(topic)
     }
 
-    /// Returns the topic, and creates it if there is none. An existing topic keeps its options.
+    /// Returns the topic, and creates it if there is none.
+    ///
+    /// An existing topic keeps its options.
     ///
     /// # Errors
-    /// As for [`Broker::create_topic`] and [`Broker::topic`].
+    /// As for [`Broker::create_topic`] and [`Broker::topic`], except `AlreadyExists` and `NotFound`.
     pub fn ensure_topic(&self, name: &str, options: TopicOptions) -> Result<Topic> {
         loop {
             if let Some(topic) = unless(ErrorKind::AlreadyExists, self.create_topic(name, options))? {
@@ -345,18 +374,20 @@ impl Broker {
         }
     }
 
-    /// Returns a topic.
+    /// Returns an existing topic.
     ///
     /// # Errors
-    /// - `NotFound`: there is no topic of this name. `InvalidInput`: no topic can have this name.
+    /// - `NotFound`: there is no topic of this name.
+    /// - `InvalidInput`: no topic can have this name.
     /// - `Corrupt`, `Unsupported`: its settings cannot be read. Other topics can be used.
+    /// - `Closed`: the broker was closed.
     pub fn topic(&self, name: &str) -> Result<Topic> {
         refuse_own(name)?;
         let mut topics = self.inner.topics_for(name)?;
         self.inner.find_locked(name, &mut topics)?.ok_or_else(|| no_topic(name))
     }
 
-    /// The names of all topics, in order. Damaged ones are among them.
+    /// The names of all topics in sorted order, including damaged topics.
     ///
     /// # Errors
     /// `Io` if the directory cannot be read, `Closed` if the broker was closed.
@@ -393,8 +424,8 @@ impl Broker {
     /// ```
     ///
     /// # Errors
-    /// `InvalidInput` if an option is not possible, `Conflict` if another broker changes the topic at the same time. Otherwise as for
-    /// [`Broker::topic`].
+    /// `InvalidInput` if an option is invalid or there would be fewer partitions, `ReadOnly` if the broker cannot write, `Conflict` if
+    /// another broker changes the topic at the same time. Otherwise as for [`Broker::topic`].
     #[doc(alias = "createPartitions")]
     #[doc(alias = "alterConfigs")]
     pub fn alter_topic(&self, name: &str, change: impl FnOnce(TopicOptions) -> TopicOptions) -> Result<()> {
@@ -412,12 +443,12 @@ impl Broker {
         Ok(())
     }
 
-    /// Deletes a topic with all its records, and what groups have committed for it.
+    /// Deletes a topic, its records, and the offsets that groups committed for it.
     ///
     /// Producers, partitions and consumers with assigned partitions fail from then on. Members of groups lose its partitions.
     ///
     /// # Errors
-    /// As for [`Broker::topic`]. After `Io`, the topic may still exist.
+    /// `ReadOnly` if the broker cannot write. Otherwise as for [`Broker::topic`]. After `Io`, the topic may still exist.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         refuse_own(name)?;
         if let Some(replication) = self.inner.shared.replication.get() {
@@ -447,7 +478,7 @@ impl Broker {
         Ok(topic.id())
     }
 
-    /// What the broker has at this moment.
+    /// The number of topics, and the figures of each partition in use.
     ///
     /// # Errors
     /// As for [`Broker::topics`].
@@ -459,7 +490,9 @@ impl Broker {
         Ok(BrokerStats { topic_count, partitions: partitions.collect() })
     }
 
-    /// Does what is due in the background. With [`Maintenance::Manual`], call it from time to time.
+    /// Does the background work that is due.
+    ///
+    /// With [`Maintenance::Manual`], call it from time to time.
     pub fn maintain(&self) {
         for schedule in [self.timer(), self.upkeep()] {
             schedule.run_due();
@@ -468,12 +501,15 @@ impl Broker {
         }
     }
 
-    /// Appends what lingers, syncs everything, and closes the broker. All handles fail from then on, and the directory can be opened again.
+    /// Stores all lingering records, syncs everything, and closes the broker.
+    ///
+    /// All handles fail from then on, and the directory can be opened again.
     ///
     /// If another thread is closing it, this returns at once.
     ///
     /// # Errors
-    /// The first reason why something may not be on the disk.
+    /// The first reason why a record may not be on the disk: `Io`, `NoSpace` or `Poisoned`, or the error of a record that no receipt and no
+    /// flush has reported. In a cluster, `OutcomeUnknown` if the other brokers have not answered in time.
     pub fn close(&self) -> Result<()> {
         let inner = &*self.inner;
         if inner.closed.get() > 0 {
@@ -515,7 +551,7 @@ impl Broker {
 
 /// Groups.
 impl Broker {
-    /// The names of all groups that have members or have committed something, in order.
+    /// The names of all groups with members or committed offsets, in sorted order.
     ///
     /// # Errors
     /// `Corrupt` if the committed offsets are damaged, `Closed` if the broker was closed.
@@ -537,10 +573,11 @@ impl Broker {
         })
     }
 
-    /// Deletes what a group has committed.
+    /// Deletes the committed offsets of a group.
     ///
     /// # Errors
-    /// `Conflict` if the group has members, `NotFound` if there is no such group. Otherwise as for [`Broker::groups`].
+    /// `Conflict` if the group has members, `NotFound` if there is no such group, `ReadOnly` if the broker cannot write. Otherwise as for
+    /// [`Broker::groups`].
     #[doc(alias = "deleteGroups")]
     pub fn delete_group(&self, name: &str) -> Result<()> {
         self.inner.shared.check_writable()?;

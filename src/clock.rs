@@ -8,10 +8,10 @@ use std::ops::{Add, Sub};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Where annals takes the time from: the system, or a test.
+/// The source of time: the system, or a test.
 ///
-/// A clock shows two times. The time of day goes into records, and can be set. Everything that has to happen after some time goes by
-/// another time, which never jumps. With a manual clock, both stand still until the test moves them:
+/// A clock shows two times. The time of day goes into records, and can be set. Delays and ages use a monotonic time, which never jumps.
+/// With a manual clock, both stand still until the test moves them:
 ///
 /// ```
 /// use annals::{Clock, Timestamp};
@@ -55,7 +55,9 @@ impl Clock {
         Self { start: Instant::now(), manual: None }
     }
 
-    /// A clock that shows `time` until it is moved. Clones are the same clock.
+    /// A clock that shows `time` until the program moves it.
+    ///
+    /// Clones are the same clock.
     pub fn manual(time: Timestamp) -> Self {
         let hands = Hands { now: Duration::ZERO, start: time };
         Self { manual: Some(Arc::new(Mutex::new(hands))), ..Self::system() }
@@ -69,7 +71,9 @@ impl Clock {
         self.change(|hands| hands.now = hands.now.saturating_add(by));
     }
 
-    /// Sets the time of day, as a user or a time server does. No time passes.
+    /// Sets the time of day, as a user or a time server does.
+    ///
+    /// No time passes.
     ///
     /// # Panics
     /// If this is the clock of the system.
@@ -81,7 +85,9 @@ impl Clock {
         change(&mut self.manual.as_ref().expect("only a manual clock can be moved").lock());
     }
 
-    /// The time since the clock was made. It never goes back, whatever happens to the time of day.
+    /// The time since the clock was made.
+    ///
+    /// It never goes back, whatever happens to the time of day.
     pub fn now(&self) -> Duration {
         self.manual.as_ref().map_or_else(|| self.start.elapsed(), |hands| hands.lock().now)
     }
@@ -149,7 +155,7 @@ fn ticks() -> Option<u64> {
 
 /// A moment in milliseconds since 1970-01-01 00:00 UTC, negative before.
 ///
-/// It is shown as RFC 3339 does:
+/// It is displayed in the format of RFC 3339:
 ///
 /// ```
 /// use annals::Timestamp;
@@ -158,7 +164,7 @@ fn ticks() -> Option<u64> {
 /// assert_eq!(departure.to_string(), "2013-01-01T05:15:00.000Z");
 /// ```
 ///
-/// Durations can be added and subtracted. What would be too early or too late becomes the nearest possible moment.
+/// Durations can be added and subtracted. A result that is too early or too late becomes the nearest possible moment.
 ///
 /// ```
 /// # use annals::Timestamp;

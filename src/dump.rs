@@ -1,4 +1,6 @@
-//! Shows what a file of a partition contains, for people who want to look at it. Needs the feature `cli`.
+//! Shows what a file of a partition contains.
+//!
+//! This module needs the feature `cli`.
 //!
 //! ```
 //! use annals::dump::{Detail, dump};
@@ -28,21 +30,23 @@ use std::sync::Arc;
 /// How much of a segment is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detail {
-    /// Its batches.
+    /// The batches of the segment.
     Batches,
-    /// Its batches, and the records in each.
+    /// The batches, and the records in each batch.
     Records,
 }
 
-/// A part of a file. It is displayed as a line: `48 batch base_offset=0 records=2`.
+/// A part of a file.
+///
+/// It is displayed as a line: `48 batch base_offset=0 records=2`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Part {
     /// The position of the first byte.
     pub position: u64,
-    /// What it is, and its fields.
+    /// The kind of the part, and its fields.
     pub text: String,
-    /// Whether these bytes are not what was once written here.
+    /// Whether these bytes are damaged.
     pub is_damage: bool,
 }
 
@@ -52,14 +56,16 @@ impl fmt::Display for Part {
     }
 }
 
-/// Calls `show` with each part of the file at `path`: a segment, or the file `state` of a partition.
+/// Calls `show` with each part of the file at `path`.
+///
+/// The file is a segment, or the file `state` of a partition.
 ///
 /// Nothing is locked or changed. If a process writes to the file, the last part may be incomplete.
 ///
 /// # Errors
 /// Damage is no error, but a part that is shown.
 /// - `NotFound`: there is no such file.
-/// - `InvalidInput`: it is another file.
+/// - `InvalidInput`: the file is neither a segment nor a file `state`.
 /// - `Unsupported`: another version of annals has written it.
 pub fn dump(path: impl AsRef<Path>, detail: Detail, show: &mut dyn FnMut(Part)) -> Result<()> {
     let given = path.as_ref().display();

@@ -8,7 +8,9 @@ use std::sync::Arc;
 /// The result of all calls that can fail.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What went wrong: [`Error::kind`] says what the caller can do about it, the message says what happened and where.
+/// The error of all calls that can fail.
+///
+/// [`Error::kind`] says what the caller can do about it. The message says what happened and where.
 ///
 /// It is one word wide, and a clone is the same error.
 #[derive(Clone, thiserror::Error)]
@@ -28,56 +30,67 @@ pub enum ErrorKind {
     NotFound,
     /// A topic of this name exists already.
     AlreadyExists,
-    /// An argument or an option has a value that it cannot have. Nothing was done.
+    /// An argument or an option has an invalid value. Nothing was done.
     InvalidInput,
-    /// A record, a batch or a number of things is above its limit. Nothing was stored.
+    /// A record, a batch or a count is above its limit. Nothing was stored.
     TooLarge,
     /// The offset is below the start of the log or beyond its end.
     OutOfRange,
-    /// The log has another end than the caller expected, or it was truncated meanwhile. Or a group has members, and only they can change its
-    /// offsets. Or another broker has changed the same thing.
+    /// The call conflicts with a change that was made elsewhere.
+    ///
+    /// The log has another end than the caller expected, or it was truncated meanwhile. Or a group has members, and only they can change
+    /// its offsets. Or another broker has changed the same thing.
     Conflict,
     /// Another process or another handle has the directory open for writing.
     Locked,
-    /// The directory was opened for reading, or the file system does not allow writing.
+    /// The directory was opened for reading, or the file system refuses writes.
     ReadOnly,
-    /// The disk is full, or the limit of `disk_bytes_max` is reached. Everything that is stored stays readable.
+    /// The disk is full, or the limit of `disk_bytes_max` is reached.
+    ///
+    /// Everything that is stored stays readable.
     NoSpace,
-    /// The process or the system has too many files open. The broker then closes partitions that are not in use.
+    /// The process or the system has too many files open.
+    ///
+    /// The broker then closes partitions that are not in use.
     TooManyFiles,
     /// Stored data is damaged. The message names the file and the position.
     Corrupt,
-    /// Another version of annals has written the data, or this call or record is not supported.
+    /// Another version of annals wrote the data, or the call or record is unsupported.
     Unsupported,
-    /// An earlier write or sync failed. The partition refuses writes until `reopen` is called, or in a cluster, until
-    /// the broker is opened again.
+    /// An earlier write or sync failed.
+    ///
+    /// The partition refuses writes until `reopen` is called, or in a cluster, until the broker is opened again.
     Poisoned,
     /// The member has lost its partition to another member of its group.
     Fenced,
     /// The producer's records have waited too long for the disk.
     BufferFull,
-    /// It cannot be done now: no majority of the brokers has answered in time, or a partition is not open yet. Nothing was stored.
+    /// The call cannot be done now. Nothing was stored.
+    ///
+    /// No majority of the brokers has answered in time, or a partition is not open yet.
     Unavailable,
-    /// No majority of the brokers has answered in time, or before this one was closed. It may be stored, or it may not.
+    /// The change may be stored, or it may not.
+    ///
+    /// No majority of the brokers has answered in time, or before this broker was closed.
     OutcomeUnknown,
-    /// The handle was closed, or the process that uses it was forked from the one that opened it.
+    /// The handle was closed, or is used in a forked child process.
     Closed,
     /// The operating system refused a read, a write or a sync.
     Io,
 }
 
 impl Error {
-    /// An error of this kind with this message.
+    /// Creates an error, for example in your own implementation of [`Directory`](crate::disk::Directory).
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self(Arc::new(Inner { kind, message: message.into() }))
     }
 
-    /// What the caller can do.
+    /// The kind of the error, which says what the caller can do.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
     }
 
-    /// The same error with its place in front of the message, for example the name of a file.
+    /// Puts a place in front of the message, for example a file name.
     #[must_use]
     pub fn at(self, place: impl fmt::Display) -> Self {
         Self::new(self.0.kind, format!("{place}: {}", self.0.message))

@@ -65,31 +65,43 @@ pub struct ProducerOptions {
 
 impl ProducerOptions {
     setters! {
-        /// How long a record may wait for others that go into the same batch. The default is zero: each record is a batch of its own.
+        /// How long a record may wait for more records to fill its batch.
+        ///
+        /// The default is zero: each record is a batch of its own.
         ///
         /// Larger batches take less time and less space. A thread that waits for a receipt ends the linger of its batch.
         #[doc(alias = "linger.ms")]
         linger: Duration => linger;
 
-        /// The size at which a batch does not linger any longer. The default is 16 KiB.
+        /// The size in bytes at which a batch stops lingering.
+        ///
+        /// The default is 16 KiB.
         #[doc(alias = "batch.size")]
         batch_bytes: usize => batch_bytes;
 
-        /// The size of all lingering batches together. The default is 32 MiB.
+        /// Limits the size of all lingering batches together, in bytes.
+        ///
+        /// The default is 32 MiB.
         ///
         /// If the producer sends to so many partitions that their batches could exceed this, the batches get smaller.
         #[doc(alias = "buffer.memory")]
         buffer_bytes: usize => buffer_bytes;
 
-        /// How long a send may wait if the disk is far behind. The default is a minute.
+        /// How long a send may wait if the disk is far behind.
+        ///
+        /// The default is a minute.
         #[doc(alias = "max.block.ms")]
         block_max: Duration => block_max;
 
-        /// What receipts and [`flush`](Producer::flush) wait for. The default is what the [topic](crate::TopicOptions::durability) says.
+        /// The level that receipts and [`flush`](Producer::flush) wait for.
+        ///
+        /// The default is the level of the [topic](crate::TopicOptions::durability).
         #[doc(alias = "acks")]
         durability: Durability => durability;
 
-        /// How the partition of a record is chosen. The default is what Kafka's clients do.
+        /// How the producer chooses the partition of a record.
+        ///
+        /// The default is [`Partitioner::Murmur2`], as in Kafka's clients.
         #[doc(alias = "partitioner.class")]
         partitioner: Partitioner => partitioner;
     }
@@ -119,19 +131,25 @@ type PartitionRule = dyn Fn(&Topic, &Record<'_>) -> Option<u32> + Send + Sync;
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub enum Partitioner {
-    /// By the key, as Kafka's clients do. Records without a key go to one partition until it has got a batch of them, and then to another.
+    /// By the key, as Kafka's clients do.
+    ///
+    /// Records without a key go to one partition until it has got a batch of them, and then to another.
     #[doc(alias = "murmur2_random")]
     #[default]
     Murmur2,
-    /// By the key, as librdkafka does. Records without a key or with an empty one are spread as above.
+    /// By the key, as librdkafka does.
+    ///
+    /// Records without a key or with an empty one are spread as above.
     #[doc(alias = "consistent_random")]
     Crc32,
-    /// By a rule of your own. Records for which it returns `None` are spread as above.
+    /// By a rule of your own.
+    ///
+    /// Records for which it returns `None` are spread as above.
     Custom(Arc<PartitionRule>),
 }
 
 impl Partitioner {
-    /// A rule of your own.
+    /// Chooses the partition by a rule of your own.
     ///
     /// ```
     /// use annals::{BrokerOptions, Partitioner, Record, TopicOptions};
@@ -189,8 +207,8 @@ impl<'a> From<(&'a Topic, u32)> for Target<'a> {
 
 /// Sends records to topics. Clones share their batches.
 ///
-/// The records of one producer for one partition are stored in the order in which they were sent. Dropping a producer writes what lingers, but
-/// cannot report errors. [`Producer::close`] does both.
+/// The records of one producer for one partition are stored in the order in which they were sent. Dropping a producer writes its lingering
+/// records, but cannot report errors. [`Producer::close`] does both.
 #[derive(Clone)]
 pub struct Producer {
     inner: Arc<Inner>,
@@ -220,7 +238,9 @@ struct TopicBatches {
 }
 
 impl Producer {
-    /// Sends a record to a topic, or to a partition of it if `target` is `(&topic, partition)`.
+    /// Sends a record to a topic, or to one partition of it.
+    ///
+    /// `target` is `&topic` or `(&topic, partition)`.
     ///
     /// Without linger, the record is in the log when this returns, unless a limit of the broker is reached, such as `disk_bytes_max`. Then it
     /// follows when there is room, or the receipt and the next `flush` return an error. The receipt says when the record survives a power cut,
@@ -270,8 +290,15 @@ impl Producer {
 
     /// Begins to store everything that was sent before this call.
     ///
-    /// The receipt also returns the errors of records that failed after [`send`](Self::send) had returned, one by one: call `flush` again for the
-    /// next.
+    /// The receipt is done when all these records have reached the producer's [`durability`](ProducerOptions::durability).
+    ///
+    /// # Errors
+    /// By the receipt:
+    /// - `Closed`: the broker was closed.
+    /// - `Conflict`: a partition was truncated, perhaps with records that were not flushed.
+    /// - `Io`, `Poisoned`: a sync has failed.
+    /// - any kind of [`Partition::append`]: a record has failed after [`send`](Self::send) had returned. Each flush returns one such error:
+    ///   call `flush` again for the next.
     pub fn flush(&self) -> Receipt<()> {
         if let Err(error) = self.inner.options.broker.check() {
             return Receipt::done(Err(error));
@@ -299,7 +326,7 @@ impl Producer {
         Receipt::pending(Arc::new(Flush { producer: self.inner.clone(), unflushed }), 0)
     }
 
-    /// Flushes, and waits for it.
+    /// Flushes the producer, waits for the result, and drops this handle.
     ///
     /// # Errors
     /// As by the receipt of [`flush`](Self::flush).

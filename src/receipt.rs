@@ -10,13 +10,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-/// What a stored record survives.
+/// The failures that a stored record survives.
 ///
 /// It is the level that an append or a producer waits for, and the level up to which a reader sees records.
 #[doc(alias = "acks")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Durability {
-    /// The record survives the end of the process, however that ends. A power cut may take it back.
+    /// The record survives any end of the process.
+    ///
+    /// A power cut may lose the record.
     #[doc(alias = "acks=1")]
     Written,
     /// The record survives a power cut.
@@ -24,7 +26,7 @@ pub enum Durability {
     Durable,
 }
 
-/// Where records were stored.
+/// The partition and the offsets at which records were stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stored {
     pub(crate) partition: u32,
@@ -43,13 +45,13 @@ impl Stored {
         self.offset
     }
 
-    /// The offset behind the last record. This is where to read on.
+    /// The offset after the last record.
     pub fn next_offset(&self) -> u64 {
         self.next_offset
     }
 }
 
-/// A receipt for work that has begun. Wait for it, await it, or drop it.
+/// A receipt for work that has begun: wait, await, or drop it.
 ///
 /// Appends, sends, commits and flushes return one. Dropping it stops nothing: the records are stored all the same, only the caller does not
 /// hear when. If a record was refused and its receipt was dropped, the next `flush` returns the error,
@@ -167,7 +169,8 @@ impl<T: Clone> Receipt<T> {
     /// Blocks until the work is done.
     ///
     /// # Errors
-    /// The reason why nothing was stored. If the disk has failed, nobody knows whether it was.
+    /// The error of the call that returned this receipt, for example [`Partition::append`](crate::Partition::append). After `Io` or
+    /// `OutcomeUnknown`, the records may be stored or not.
     #[inline]
     pub fn wait(self) -> Result<T> {
         match self.0 {

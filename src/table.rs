@@ -52,7 +52,7 @@ struct Part {
 }
 
 impl Table {
-    /// Reads the topic from its start to its end.
+    /// Reads the whole topic into a new table.
     ///
     /// # Errors
     /// As for [`Table::update`].
@@ -62,7 +62,9 @@ impl Table {
         Ok(table)
     }
 
-    /// Takes over everything that was stored before this call. What a receipt has confirmed is there.
+    /// Reads all records that were stored before this call.
+    ///
+    /// The table then has every record that a receipt has confirmed.
     ///
     /// If the table was not updated for so long that it has missed tombstones, it is read again from the start of the topic.
     ///
@@ -85,7 +87,7 @@ impl Table {
         Ok(())
     }
 
-    /// The last value of a key. `None`: there is none, or it was deleted.
+    /// The last value of a key. `None` if the key is unknown or deleted.
     pub fn latest(&self, key: &(impl AsRef<[u8]> + ?Sized)) -> Option<&[u8]> {
         let key = key.as_ref();
         // If the producer has another partitioner, the key is elsewhere.

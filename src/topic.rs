@@ -33,51 +33,69 @@ const TITLE: &str = "annals topic ";
 const VERSION: u32 = 1;
 
 impl TopicOptions {
-    /// One partition, which keeps its records for ever and waits for the disk.
+    /// The default options: one partition, records kept for ever, and durable appends.
     pub fn new() -> Self {
         Self::default()
     }
 
     setters! {
-        /// How many partitions the topic has. The default is 1, and the limit is 100,000.
+        /// How many partitions the topic has.
+        ///
+        /// The default is 1, and the limit is 100,000.
         ///
         /// Records with the same key go to the same partition, and keep their order. A group can have as many working members as there are
         /// partitions. More can be added later, but none can be taken away.
         #[doc(alias = "num.partitions")]
         partitions: u32 => partitions;
 
-        /// The size at which a file is complete and the next one is begun. The default is 64 MiB. It is between 4 KiB and 1 GiB.
+        /// The size in bytes at which a partition begins a new file.
+        ///
+        /// The default is 64 MiB. The size must be between 4 KiB and 1 GiB.
         #[doc(alias = "segment.bytes")]
         segment_bytes_max: u64 => segment_bytes_max;
 
-        /// The age at which a file is complete. The default is 7 days.
+        /// The age at which a partition begins a new file.
         ///
-        /// Only complete files are deleted, so records may stay so much longer than their retention says.
+        /// The default is 7 days. The age must be at least a second.
+        ///
+        /// Only complete files are deleted, so records may stay this much longer than their retention says.
         #[doc(alias = "segment.ms")]
         segment_age_max: Duration => segment_age_max;
 
-        /// The size of the largest batch as it is stored. The default is 1 MiB. It is between 1 KiB and 64 MiB.
+        /// The size in bytes of the largest batch, as it is stored.
+        ///
+        /// The default is 1 MiB. The size must be between 1 KiB and 64 MiB.
         #[doc(alias = "max.message.bytes")]
         batch_bytes_max: u32 => batch_bytes_max;
 
-        /// How long records are kept. The default is for ever.
+        /// How long records are kept.
+        ///
+        /// The default is for ever.
         #[doc(alias = "retention.ms")]
         #[doc(alias = "retention.bytes")]
         retention: Retention => retention;
 
-        /// Whether only the last record of each key is kept. The default is that all records stay.
+        /// Whether only the last record of each key is kept.
+        ///
+        /// The default is that all records stay.
         #[doc(alias = "cleanup.policy")]
         compaction: Compaction => compaction;
 
-        /// Which timestamps records get. The default is [`TimestampSource::Producer`].
+        /// Which timestamps records get.
+        ///
+        /// The default is [`TimestampSource::Producer`].
         #[doc(alias = "message.timestamp.type")]
         timestamps: TimestampSource => timestamps;
 
-        /// What receipts wait for, unless a producer says otherwise. The default is [`Durability::Durable`].
+        /// The level that receipts wait for, unless a producer sets its own.
+        ///
+        /// The default is [`Durability::Durable`].
         #[doc(alias = "acks")]
         durability: Durability => durability;
 
-        /// What [`Partition::read`] returns. The default is [`Durability::Durable`]: what was returned is never lost.
+        /// The level that a record needs before [`Partition::read`] returns it.
+        ///
+        /// The default is [`Durability::Durable`]: a record that was returned is never lost.
         ///
         /// Consumers have a [`read_level`](crate::ConsumerOptions::read_level) of their own.
         read_level: Durability => read_level;
@@ -252,7 +270,7 @@ impl Topic {
         &self.inner.name
     }
 
-    /// A number that no other topic has, also no later one with the same name.
+    /// A unique number. A later topic with the same name gets another one.
     pub fn id(&self) -> u128 {
         self.inner.id
     }
@@ -264,20 +282,22 @@ impl Topic {
 
     /// The number of partitions. They are numbered from 0.
     ///
-    /// If another process writes, ask [`Broker::topic`](crate::Broker::topic) again to hear of new ones.
+    /// If another process writes, ask [`Broker::topic`](crate::Broker::topic) again to see new partitions.
     #[inline]
     pub fn partition_count(&self) -> u32 {
         self.inner.partition_count.load(Ordering::Acquire)
     }
 
-    /// The partition to which producers send records with this key, unless they have another partitioner.
+    /// The partition that the default partitioner chooses for this key.
     ///
     /// It is the same one that Kafka's clients choose. It may be another one after partitions were added.
     pub fn partition_for_key(&self, key: &[u8]) -> u32 {
         murmur2_partition(key, self.partition_count())
     }
 
-    /// Opens a partition. The first call recovers it, which may take some time after a crash.
+    /// Opens a partition.
+    ///
+    /// The first call recovers it, which may take some time after a crash.
     ///
     /// If only other brokers of a cluster have its records, the first call also copies these.
     ///

@@ -73,7 +73,7 @@ pub struct Cluster {
 /// The node, as long as its thread runs.
 type NodeCell = Arc<OnceLock<Weak<Node>>>;
 
-/// What [`Cluster::describe`] returns.
+/// The brokers and shards of a cluster, from [`Cluster::describe`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterDescription {
@@ -83,18 +83,21 @@ pub struct ClusterDescription {
     pub shards: Vec<ShardDescription>,
 }
 
-/// A part of the partitions of a cluster.
+/// A shard: some partitions that have their copies on the same brokers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ShardDescription {
     /// The number of the shard, from 1.
     pub number: u32,
-    /// The number of the broker that decides about the order of its records. `None` while the brokers elect another one.
+    /// The number of the broker that decides the order of the shard's records.
+    ///
+    /// `None` while the brokers elect a leader.
     pub leader: Option<u32>,
-    /// The numbers of the brokers that have copies, or are about to get them, in order.
+    /// The numbers of the brokers that have or will get copies, in order.
     pub brokers: Vec<u32>,
-    /// Copies are being made, or the shard has no leader that knows. Until they are complete, the shard may need a broker that is not in the
-    /// list any more. So do not stop one.
+    /// Whether copies are being made, or the shard has no leader that knows.
+    ///
+    /// Until the copies are complete, the shard may need a broker that is not in the list any more. So do not stop a broker.
     pub is_moving: bool,
 }
 
@@ -102,25 +105,31 @@ pub struct ShardDescription {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BrokerDescription {
-    /// The number that the user has given to it.
+    /// The number that the user has given to the broker.
     pub number: u32,
-    /// Where the other brokers reach it.
+    /// The address at which the other brokers reach this broker.
     pub address: String,
-    /// Whether it decides about topics and groups at this moment. `false` for all brokers while they elect a leader.
+    /// Whether the broker decides about topics and groups at this moment.
+    ///
+    /// It is `false` for all brokers while they elect a leader.
     pub is_leader: bool,
-    /// Whether it counts for the majority. A broker that was just added has no vote until it has all records.
+    /// Whether the broker counts for the majority.
+    ///
+    /// A broker that was just added has no vote until it has all records.
     pub has_vote: bool,
 }
 
 impl ClusterDescription {
-    /// The broker that decides about topics and groups, if there is one at this moment.
+    /// The broker that decides about topics and groups. `None` during an election.
     pub fn leader(&self) -> Option<&BrokerDescription> {
         self.brokers.iter().find(|broker| broker.is_leader)
     }
 }
 
 impl Cluster {
-    /// A cluster whose brokers reach each other by `transport`. `address` is where they reach this one.
+    /// A cluster whose brokers reach each other by `transport`.
+    ///
+    /// `number` and `address` are those of this broker.
     pub fn new(number: u32, address: impl Into<String>, transport: impl Transport) -> Self {
         let member = Member { number, address: address.into() };
         let options = NodeOptions {
@@ -134,7 +143,9 @@ impl Cluster {
         Self { options, open_timeout: Duration::from_secs(60), node: NodeCell::default(), runtime: Arc::default() }
     }
 
-    /// A cluster whose brokers reach each other by TCP. `address` is where they reach this one, for example `10.0.0.1:7400`.
+    /// A cluster whose brokers reach each other by TCP.
+    ///
+    /// `address` is where they reach this one, for example `10.0.0.1:7400`.
     ///
     /// The connections are not encrypted, and everybody who reaches the port can read and change all records. So they belong into a network
     /// of their own.
@@ -143,7 +154,9 @@ impl Cluster {
         Self::new(number, address.clone(), tcp::Tcp::new(address, None))
     }
 
-    /// A cluster whose brokers reach each other by TCP, and let in only those that have a certificate. All connections are encrypted.
+    /// A cluster whose brokers reach each other by TCP, encrypted with TLS.
+    ///
+    /// The brokers accept only connections that have a certificate.
     ///
     /// The certificate of a broker has to name the host of its address.
     pub fn tls(number: u32, address: impl Into<String>, tls: Tls) -> Self {
@@ -151,7 +164,9 @@ impl Cluster {
         Self::new(number, address.clone(), tcp::Tcp::new(address, Some(tls)))
     }
 
-    /// The addresses of the other brokers. All brokers can have the same list, with their own address in it.
+    /// The addresses of the other brokers.
+    ///
+    /// All brokers can have the same list, with their own address in it.
     ///
     /// A new broker asks all of them. If one is in a cluster, the new broker joins that. Only if all answer, and none is in a cluster, they
     /// begin one. So the first start needs the complete list, and later a single address is enough.
@@ -161,15 +176,16 @@ impl Cluster {
         self
     }
 
-    /// How long opening the broker may take until it has all records. The default is a minute. Then it fails with `Unavailable`, and has to be
-    /// opened again with a new `Cluster`.
+    /// How long opening the broker may wait for other brokers and their records.
+    ///
+    /// The default is a minute. Then opening fails with `Unavailable`, and has to be tried again with a new `Cluster`.
     #[must_use]
     pub fn open_timeout(mut self, timeout: Duration) -> Self {
         self.open_timeout = timeout;
         self
     }
 
-    /// The brokers of the cluster, as far as this one knows.
+    /// The brokers and shards of the cluster, as far as this broker knows.
     ///
     /// # Errors
     /// `Closed` if the broker is not open.
@@ -178,7 +194,9 @@ impl Cluster {
         self.run(async move { Ok(node.describe().await) })
     }
 
-    /// Removes a broker, dead or alive. To replace one, this is not needed: open another one with the same number.
+    /// Removes a broker from the cluster, whether it is running or not.
+    ///
+    /// To replace a broker, this is not needed: open another one with the same number.
     ///
     /// The broker that is removed cannot return with its directory. A broker can remove itself, and has to be closed then.
     ///
@@ -194,7 +212,9 @@ impl Cluster {
         })
     }
 
-    /// Moves the copy of a shard from one broker to another one. The old copy stays until the new one has all records.
+    /// Moves the copy of a shard from one broker to another one.
+    ///
+    /// The old copy stays until the new one has all records.
     ///
     /// The cluster spreads the copies by itself. It takes this back if another broker then has two copies less than the new one.
     ///
@@ -225,6 +245,12 @@ impl BrokerOptions {
     /// Makes the broker one of several that keep the same records.
     ///
     /// A broker that has worked alone until now can found a cluster. Its topics are copied to the others.
+    ///
+    /// # Errors
+    /// Opening the broker then also fails with:
+    /// - `Unavailable`: the [`open_timeout`](Cluster::open_timeout) is over.
+    /// - `InvalidInput`: the `Cluster` was used before, or `disk_bytes_max` is set.
+    /// - the error of [`Transport::start`], for example if the address is in use.
     #[must_use]
     pub fn cluster(mut self, cluster: Cluster) -> Self {
         self.peers = Some(Arc::new(cluster));
@@ -367,7 +393,9 @@ fn until_removed(act: impl Fn() -> Result<()>) -> Result<()> {
     }
 }
 
-/// A program without a broker that asks one, for the command line tool.
+/// A connection to a cluster, for a program that has no broker.
+///
+/// The command line tool uses it.
 ///
 /// ```no_run
 /// let remote = annals::cluster::Remote::connect("10.0.0.1:7400", None)?;
@@ -384,8 +412,10 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// Connects to a broker at an address, by TCP. It has to reach this computer, too. If the brokers have certificates, this program needs one
-    /// for the address of this computer.
+    /// Connects to the broker at `address`, by TCP.
+    ///
+    /// The broker has to reach this computer, too. If the brokers have certificates, this program needs one for the address of this
+    /// computer.
     ///
     /// # Errors
     /// `Io` if there is no broker at this address.
@@ -403,7 +433,7 @@ impl Remote {
         self.runtime.block_on(self.calls.ask(&self.address, Lane::Control, question, outbox::PATIENCE))
     }
 
-    /// The brokers of the cluster.
+    /// The brokers and shards of the cluster.
     ///
     /// # Errors
     /// `Unavailable` if the broker does not answer.

@@ -12,10 +12,12 @@ use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig, crypto};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// With this, the brokers of a cluster encrypt what they send, and talk to nobody else. Clones are the same.
+/// The certificates with which brokers encrypt their connections and identify each other.
 ///
-/// They use TLS 1.3. Each broker has a certificate for its address. All certificates are signed by the same authority, which is there for this
-/// cluster alone: whoever has a certificate from it can read and change all records.
+/// Clones are the same.
+///
+/// The brokers use TLS 1.3. Each broker has a certificate for its address. All certificates are signed by the same authority, which is
+/// there for this cluster alone: whoever has a certificate from it can read and change all records.
 #[derive(Clone)]
 pub struct Tls {
     acceptor: TlsAcceptor,
@@ -27,7 +29,9 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 impl Tls {
-    /// Takes texts in the PEM format: the certificate of the authority, the one of this broker, and its private key.
+    /// Reads the authority's certificate, this broker's certificate, and its private key.
+    ///
+    /// All three are texts in the PEM format.
     ///
     /// # Errors
     /// `InvalidInput` if one of them cannot be read, or if certificate and key do not belong together.

@@ -6,14 +6,18 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-/// What a frame is about. Frames of one lane should not wait for those of another.
+/// The kind of traffic that a frame belongs to.
+///
+/// Frames of one lane should not wait for those of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Lane {
-    /// Short frames that must arrive in time. If they do not, the brokers elect another leader.
+    /// Short frames that must arrive in time.
+    ///
+    /// If they do not, the brokers elect another leader.
     Control,
-    /// Records.
+    /// Frames with new records.
     Records,
-    /// Records for a broker that has to catch up, a lot of them.
+    /// Frames with many records, for a broker that has to catch up.
     Copies,
 }
 
@@ -31,15 +35,19 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     /// The reason why no frame can arrive, for example that the address is in use.
     fn start(&self, inbox: Inbox) -> Result<()>;
 
-    /// Sends a frame to the broker at this address. This does not wait: the frame is queued, or dropped if the queue is full.
+    /// Sends a frame to the broker at the address `to`, without waiting.
+    ///
+    /// The frame is queued, or dropped if the queue is full.
     fn send(&self, to: &str, lane: Lane, frame: Vec<u8>);
 
-    /// Why frames do not get to this address, if that is known. Errors say it to the user.
+    /// The reason why frames do not reach this address, if it is known.
+    ///
+    /// Error messages include it.
     fn trouble(&self, _to: &str) -> Option<String> {
         None
     }
 
-    /// Stops. No frame is delivered after this has returned.
+    /// Stops the transport. No frame is delivered after this has returned.
     fn close(&self);
 }
 
@@ -54,7 +62,10 @@ impl Inbox {
         Self(Arc::new(deliver))
     }
 
-    /// Delivers a frame. `from` is the address at which the sender can be reached. This never blocks, and any thread may call it.
+    /// Delivers a frame to the broker.
+    ///
+    /// `from` is the address at which the sender can be reached. This never blocks, and any thread may call it. The example of [`Inbox`]
+    /// has a whole transport.
     pub fn deliver(&self, from: &str, frame: Vec<u8>) {
         (self.0)(from, frame);
     }
@@ -66,7 +77,9 @@ impl fmt::Debug for Inbox {
     }
 }
 
-/// A network in the memory of one process, for tests. Clones are the same network.
+/// A network in the memory of one process, for tests.
+///
+/// Clones are the same network.
 ///
 /// ```
 /// use annals::cluster::{Cluster, MemoryNetwork};
@@ -100,7 +113,7 @@ impl MemoryNetwork {
         Self::default()
     }
 
-    /// The transport of a broker at an address, which can be any text.
+    /// The transport for the broker at `address`, which can be any text.
     pub fn transport(&self, address: &str) -> impl Transport + use<> {
         MemoryTransport { network: self.clone(), address: address.to_owned() }
     }

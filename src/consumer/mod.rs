@@ -45,7 +45,7 @@ use std::time::Duration;
 /// # Members of a group
 ///
 /// Each partition belongs to one member at a time. A member begins where the group has committed, so each record is handled at least once.
-/// What was polled and not committed comes again, to this member or to another one.
+/// Records that were polled and not committed come again, to this member or to another one.
 ///
 /// The partitions of a member change only while it polls, and when it is closed. So it has to poll often: a member that does not poll for
 /// [`poll_interval_max`](ConsumerOptions::poll_interval_max) loses the partitions that another member wants. A consumer that is dropped,
@@ -72,7 +72,7 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// Returns the next records. Without any, it waits until there are some or the time is over.
+    /// Returns the next records, and waits up to `timeout` if there are none.
     ///
     /// # Errors
     /// - `OutOfRange`: a position is not in its partition, and the [reset policy](ConsumerOptions::reset_beyond_end) is [`Reset::Error`].
@@ -94,7 +94,9 @@ impl Consumer {
         found.unwrap_or_else(|| Ok(Records::default()))
     }
 
-    /// Like [`poll`](Self::poll) without a time limit, to be awaited. Dropping the future loses no record.
+    /// Returns the next records in async code, without a time limit.
+    ///
+    /// Dropping the future loses no record.
     ///
     /// # Errors
     /// As [`poll`](Self::poll).
@@ -109,7 +111,7 @@ impl Consumer {
         poll_fn(|context| waiting.0.poll_recv(context)).await
     }
 
-    /// The same as a function to build a stream from.
+    /// Polls for the next records, to implement a future or a stream.
     ///
     /// With the crate `futures`: `stream::poll_fn(move |context| consumer.poll_recv(context).map(Some))`.
     ///
@@ -327,7 +329,7 @@ impl Consumer {
         Ok(self.partitions[self.find(&partition.into())?].position)
     }
 
-    /// Lets the next poll read from another place in a partition: an offset, a time, the start or the end.
+    /// Moves the position to an offset, a time, the start or the end.
     ///
     /// If the offset is not in the partition, the next poll treats it by the [reset policy](ConsumerOptions::reset_beyond_end).
     ///
@@ -339,7 +341,9 @@ impl Consumer {
         self.partitions[index].seek(start.into())
     }
 
-    /// Returns no records of a partition until [`resume`](Self::resume) is called. Its position stays.
+    /// Stops returning records of a partition until [`resume`](Self::resume) is called.
+    ///
+    /// The position does not change.
     ///
     /// # Errors
     /// `NotFound` if the partition does not belong to this consumer.
@@ -349,7 +353,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Goes on with a partition that was paused.
+    /// Returns records of a paused partition again.
     ///
     /// # Errors
     /// `NotFound` if the partition does not belong to this consumer.
@@ -397,7 +401,9 @@ impl Consumer {
         self.commit_offsets([(record.topic_partition().clone(), record.offset() + 1)])
     }
 
-    /// Commits these offsets. Each is the offset of the next record to read, and can have a text beside it.
+    /// Commits these offsets.
+    ///
+    /// Each is the offset of the next record to read, and can have a text beside it.
     ///
     /// ```
     /// # use annals::{Broker, CommittedOffset, Record, TopicOptions};
@@ -506,7 +512,7 @@ impl Consumer {
         self.store_commits(keys)
     }
 
-    /// What the group has committed for a partition, by whichever member.
+    /// The offset that the group has committed for a partition, by any member.
     ///
     /// # Errors
     /// `NotFound` if there is no such topic. `InvalidInput` if the consumer has no group.
@@ -516,7 +522,7 @@ impl Consumer {
         Ok(group.offsets.committed(&group.name, &partition, topic_id))
     }
 
-    /// Subscribes to other topics. The next polls give up and take over partitions.
+    /// Replaces the subscription. The next polls give up and take over partitions.
     ///
     /// # Errors
     /// `InvalidInput` if the consumer is no member of a group. `Fenced` if another one has replaced it.
@@ -524,7 +530,7 @@ impl Consumer {
         self.set_subscription(Subscription::Names(topics.into_iter().map(Into::into).collect())).map(drop)
     }
 
-    /// Subscribes to all topics whose names a rule accepts, also those that are created later.
+    /// Subscribes to all present and future topics whose names a rule accepts.
     ///
     /// # Errors
     /// As [`subscribe`](Self::subscribe).
@@ -552,9 +558,11 @@ impl Consumer {
         self.wakeup.clone().into()
     }
 
-    /// Leaves the group, so that the other members get the partitions at once, or after the `session_timeout` if this member is static.
+    /// Leaves the group, so that the other members get the partitions.
     ///
-    /// Before, it commits what polls have returned if it [commits automatically](ConsumerOptions::auto_commit_every), and calls the
+    /// They get them at once, or after the `session_timeout` if this member is static.
+    ///
+    /// First, the consumer commits what polls have returned if it [commits automatically](ConsumerOptions::auto_commit_every), and calls the
     /// [rebalance function](ConsumerOptions::on_rebalance). It returns when all commits are durable. A consumer that is dropped leaves its
     /// group as well, but commits nothing: the work on its last records may have ended in a panic.
     ///

@@ -22,11 +22,13 @@ pub enum StartAt {
     /// At the first record.
     #[default]
     Earliest,
-    /// Behind the last record.
+    /// After the last record.
     Latest,
     /// At the record with this offset, or the next one that exists.
     Offset(u64),
-    /// At the first record with this timestamp or a later one. Behind the last record if there is none.
+    /// At the first record with this timestamp or a later one.
+    ///
+    /// If there is none, after the last record.
     Time(Timestamp),
 }
 
@@ -46,15 +48,15 @@ impl From<Timestamp> for StartAt {
 #[doc(alias = "auto.offset.reset")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reset {
-    /// It goes on at the first record.
+    /// The consumer goes on at the first record.
     Earliest,
-    /// It goes on behind the last record.
+    /// The consumer goes on after the last record.
     Latest,
     /// Polls return `OutOfRange` until the program calls [`Consumer::seek`].
     Error,
 }
 
-/// What happens to the partitions of a member. [`ConsumerOptions::on_rebalance`] is called with it.
+/// A change of a member's partitions, for [`ConsumerOptions::on_rebalance`].
 ///
 /// ```
 /// use annals::{Broker, Rebalance, Record, TopicOptions, TopicPartition};
@@ -86,10 +88,13 @@ pub enum Reset {
 pub enum Rebalance<'a> {
     /// The member gets these partitions. Reading begins at these positions, which can be changed.
     Assigned(&'a mut BTreeMap<TopicPartition, u64>),
-    /// The member gives these partitions up when the call returns. Until then it can commit.
+    /// The member gives these partitions up when the call returns.
+    ///
+    /// Until then, the member can commit.
     Revoked(&'a [TopicPartition], &'a Consumer),
-    /// The member has lost these partitions, and cannot commit them: it was late, the topic was deleted, or another
-    /// consumer has the same `group_instance_id`.
+    /// The member has lost these partitions, and cannot commit them.
+    ///
+    /// The member was late, the topic was deleted, or another consumer has the same `group_instance_id`.
     Lost(&'a [TopicPartition]),
 }
 
@@ -103,7 +108,7 @@ pub(super) enum Subscription {
     Matching(Arc<dyn Fn(&str) -> bool + Send + Sync>),
 }
 
-/// The settings of a consumer that is about to be built. See [`Broker::consumer`].
+/// The options of a consumer, from [`Broker::consumer`].
 #[derive(Clone)]
 pub struct ConsumerOptions {
     pub(super) broker: Broker,
@@ -131,8 +136,8 @@ pub struct ConsumerOptions {
 impl Broker {
     /// The options of a new consumer.
     ///
-    /// It reads partitions that are [assigned](ConsumerOptions::assign) by hand, or shares those of its topics with the other members of a
-    /// [group](ConsumerOptions::group).
+    /// A consumer reads partitions that are [assigned](ConsumerOptions::assign) by hand, or shares those of its topics with the other
+    /// members of a [group](ConsumerOptions::group).
     pub fn consumer(&self) -> ConsumerOptions {
         ConsumerOptions {
             broker: self.clone(),
@@ -157,7 +162,9 @@ impl Broker {
         }
     }
 
-    /// Sets what a group without members has committed. A group that does not exist is created by this.
+    /// Sets the committed offsets of a group without members.
+    ///
+    /// If the group does not exist, this creates it.
     ///
     /// ```
     /// # use annals::{BrokerOptions, Record, StartAt, TopicOptions};
@@ -203,7 +210,9 @@ impl ConsumerOptions {
         self
     }
 
-    /// The group whose offsets the consumer commits. With [`subscribe`](Self::subscribe), the consumer is a member of it.
+    /// The group whose offsets the consumer commits.
+    ///
+    /// With [`subscribe`](Self::subscribe), the consumer is a member of it.
     ///
     /// A group needs no creation. Its name has 1 to 249 letters, digits, `.`, `_` and `-`.
     #[doc(alias = "group.id")]
@@ -212,7 +221,9 @@ impl ConsumerOptions {
         self
     }
 
-    /// Makes the consumer a member of its group. The members share the partitions of these topics.
+    /// Makes the consumer a member of its group.
+    ///
+    /// The members share the partitions of these topics.
     ///
     /// A topic can be created later. The last call of `subscribe` or `subscribe_matching` counts.
     pub fn subscribe<N: Into<Arc<str>>>(mut self, topics: impl IntoIterator<Item = N>) -> Self {
@@ -220,7 +231,7 @@ impl ConsumerOptions {
         self
     }
 
-    /// Like [`subscribe`](Self::subscribe), for all topics whose names a rule accepts, also those that are created later.
+    /// Like [`subscribe`](Self::subscribe), for all present and future topics whose names a rule accepts.
     ///
     /// ```
     /// # use annals::{Broker, Record, TopicOptions};
@@ -239,36 +250,52 @@ impl ConsumerOptions {
     }
 
     setters! {
-        /// Where to begin in a partition for which the group has committed nothing. The default is [`StartAt::Earliest`].
+        /// Where to begin in a partition for which the group has committed nothing.
+        ///
+        /// The default is [`StartAt::Earliest`].
         start_at: impl Into<StartAt> => start_at;
 
-        /// Which records the consumer sees. The default is [`Durability::Durable`]: no record that a power cut could take back.
+        /// The level that a record needs before the consumer returns it.
+        ///
+        /// The default is [`Durability::Durable`]: a power cut cannot lose a record that was returned.
         #[doc(alias = "isolation.level")]
         read_level: Durability => read_level;
 
-        /// What to do if the next record was deleted. The default is [`Reset::Earliest`].
+        /// What to do if the next record was deleted.
+        ///
+        /// The default is [`Reset::Earliest`].
         #[doc(alias = "auto.offset.reset")]
         reset_below_start: Reset => reset_below_start;
 
-        /// What to do if the partition ends before the position. The default is [`Reset::Error`].
+        /// What to do if the partition ends before the position.
+        ///
+        /// The default is [`Reset::Error`].
         ///
         /// The partition was truncated then, or the directory is not the one that the consumer has read before.
         #[doc(alias = "auto.offset.reset")]
         reset_beyond_end: Reset => reset_beyond_end;
 
-        /// The largest number of records that a poll returns. The default is 500.
+        /// The largest number of records that a poll returns.
+        ///
+        /// The default is 500.
         #[doc(alias = "max.poll.records")]
         poll_records_max: usize => poll_records_max;
 
-        /// The number of bytes after which a poll returns no further record. The default is 50 MiB.
+        /// Limits the size of the records that a poll returns, in bytes.
+        ///
+        /// The default is 50 MiB. A poll returns its first record even if that is larger.
         #[doc(alias = "fetch.max.bytes")]
         poll_bytes_max: usize => poll_bytes_max;
 
-        /// The same for the records of one partition. The default is 1 MiB.
+        /// Limits the bytes that a poll returns from one partition.
+        ///
+        /// The default is 1 MiB. A poll returns the first record even if that is larger.
         #[doc(alias = "max.partition.fetch.bytes")]
         partition_bytes_max: usize => partition_bytes_max;
 
-        /// Commits automatically what earlier polls have returned, about once in this time. The default is not to.
+        /// Commits the records of earlier polls automatically, at about this interval.
+        ///
+        /// By default, the consumer does not commit automatically.
         ///
         /// The records of a poll count as done when the next poll begins, and when the consumer is [closed](Consumer::close). If such a commit
         /// fails, the poll returns the error.
@@ -276,27 +303,33 @@ impl ConsumerOptions {
         #[doc(alias = "auto.commit.interval.ms")]
         auto_commit_every: Duration => auto_commit_every;
 
-        /// How long a static member may be away before other members get its partitions. The default is 45 seconds.
+        /// How long a static member may be away before it loses its partitions.
+        ///
+        /// The default is 45 seconds.
         ///
         /// Members that are not static need no such time: dropping them tells the group.
         #[doc(alias = "session.timeout.ms")]
         session_timeout: Duration => session_timeout, for_members;
 
-        /// How long a member may work between two polls. The default is 5 minutes.
+        /// How long a member may work between two polls.
+        ///
+        /// The default is 5 minutes.
         ///
         /// A member that takes longer is late. It then loses the partitions that another member wants, and keeps the others.
         #[doc(alias = "max.poll.interval.ms")]
         poll_interval_max: Duration => poll_interval_max, for_members;
 
-        /// What this consumer is called in [`Broker::describe_group`]. The default is `annals`.
+        /// The name of this consumer in [`Broker::describe_group`].
+        ///
+        /// The default is `annals`.
         #[doc(alias = "client.id")]
         client_id: impl Into<Arc<str>> => client_id, for_members;
     }
 
-    /// Makes the consumer a static member with this name, which can leave and return without a rebalance.
+    /// Makes the consumer a static member, which can return without a rebalance.
     ///
     /// Its partitions wait for it until its [`session_timeout`](Self::session_timeout) is over. If a second consumer joins with the same
-    /// name, it replaces the first one, whose polls and commits then return `Fenced`.
+    /// `id`, it replaces the first one, whose polls and commits then return `Fenced`.
     #[doc(alias = "group.instance.id")]
     pub fn group_instance_id(mut self, id: impl Into<Arc<str>>) -> Self {
         self.instance_id = Some(id.into());
@@ -305,17 +338,19 @@ impl ConsumerOptions {
 
     /// How the members share the partitions. The default is [`Assignor::CooperativeSticky`].
     ///
-    /// Several calls offer several ways, the preferred one first. The group uses one that all members offer, so it can change its way
-    /// without a moment in which nobody works.
+    /// Call this several times to offer several assignors, the preferred one first. The group uses one that all members offer. So a group
+    /// can change its assignor while its members keep working.
     #[doc(alias = "partition.assignment.strategy")]
     pub fn assignor(mut self, assignor: Assignor) -> Self {
         self.assignors.push(assignor);
         self.for_members("assignor")
     }
 
-    /// Calls a function when the partitions of this member change. It runs inside of [`poll`](Consumer::poll) and [`close`](Consumer::close).
+    /// Calls a function when the partitions of this member change.
     ///
-    /// It must not wait for other members of the group, because they may wait for this one.
+    /// The function runs inside [`poll`](Consumer::poll) and [`close`](Consumer::close).
+    ///
+    /// The function must not wait for other members of the group, because they may wait for this one.
     #[doc(alias = "ConsumerRebalanceListener")]
     pub fn on_rebalance(mut self, on_rebalance: impl FnMut(Rebalance<'_>) + Send + 'static) -> Self {
         self.on_rebalance = Arc::new(Mutex::new(on_rebalance));
@@ -327,7 +362,9 @@ impl ConsumerOptions {
         self
     }
 
-    /// Creates the consumer. From now on it is a member of its group, and the others give up partitions for it. So poll it soon.
+    /// Creates the consumer.
+    ///
+    /// A consumer that subscribes is a member of its group from now on, and the other members give up partitions for it. So poll it soon.
     ///
     /// # Errors
     /// - `InvalidInput`: options contradict each other, a limit is zero, or a partition is assigned twice.

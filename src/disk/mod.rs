@@ -23,47 +23,84 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// The longest file. Positions have 32 bits.
+/// The length of the longest file, in bytes. Positions have 32 bits.
 pub const FILE_LEN_MAX: u64 = 2 << 30;
 
 /// A directory of files and other directories.
 ///
-/// Names are given without a path. Every error names the file or directory.
+/// Names are given without a path. Every error names the file or directory. Beside the errors that a method lists, it can fail with `Io`,
+/// with `TooManyFiles` if it has to open a file, and with `ReadOnly` if access is not permitted.
 ///
 /// A value stands for a place below the directory that was opened first. When this place is renamed or removed, the value has to be dropped:
 /// it would find whatever gets the old name later.
 pub trait Directory: fmt::Debug + Send + Sync {
-    /// Where the directory is, for messages.
+    /// The path of the directory, for messages.
     fn path(&self) -> &Path;
 
-    /// The names of all files and directories in this one, in any order. The lock file is left out.
+    /// The names of all files and directories in this one, in any order.
+    ///
+    /// The lock file is left out.
+    ///
+    /// # Errors
+    /// `NotFound` if this directory was removed.
     fn names(&self) -> Result<Vec<String>>;
 
     /// Opens a file for reading and writing.
+    ///
+    /// # Errors
+    /// `NotFound` if there is no such file.
     fn open(&self, name: &str) -> Result<Arc<dyn File>>;
 
-    /// Opens a file for reading. It may belong to another user, or lie on a file system that cannot be written.
+    /// Opens a file for reading.
+    ///
+    /// The file may belong to another user, or be on a read-only file system.
+    ///
+    /// # Errors
+    /// `NotFound` if there is no such file.
     fn open_read_only(&self, name: &str) -> Result<Arc<dyn File>>;
 
-    /// Creates an empty file, and opens it for reading and writing. A file that has this name is emptied.
+    /// Creates an empty file, and opens it for reading and writing.
+    ///
+    /// A file that has this name is emptied.
+    ///
+    /// # Errors
+    /// `NoSpace` if the disk is full, `NotFound` if this directory was removed.
     fn create(&self, name: &str) -> Result<Arc<dyn File>>;
 
     /// Renames a file or a directory. An existing file `to` is replaced.
+    ///
+    /// # Errors
+    /// `NotFound` if `from` does not exist, `AlreadyExists` if both are directories and `to` is not empty.
     fn rename(&self, from: &str, to: &str) -> Result<()>;
 
-    /// Removes a file. Who has it open can go on reading it.
+    /// Removes a file. Open handles can still read it.
+    ///
+    /// # Errors
+    /// `NotFound` if there is no such file.
     fn remove(&self, name: &str) -> Result<()>;
 
     /// Makes created, renamed and removed names survive a power cut.
+    ///
+    /// # Errors
+    /// `Io` if the disk fails. Then a power cut may undo the changes.
     fn sync(&self) -> Result<()>;
 
     /// Opens a directory in this one.
+    ///
+    /// # Errors
+    /// `NotFound` if there is no such directory.
     fn open_directory(&self, name: &str) -> Result<Arc<dyn Directory>>;
 
-    /// Creates a directory in this one, or opens the one that has this name.
+    /// Creates a directory in this one, or opens it if it exists.
+    ///
+    /// # Errors
+    /// `NoSpace` if the disk is full. It also fails if a file has this name.
     fn create_directory(&self, name: &str) -> Result<Arc<dyn Directory>>;
 
     /// Removes a directory with everything in it.
+    ///
+    /// # Errors
+    /// `NotFound` if there is no such directory. After other errors, a part of the content may be removed.
     fn remove_directory(&self, name: &str) -> Result<()>;
 
     /// Makes the caller the only writer of this directory and everything in it.
@@ -81,35 +118,57 @@ pub trait Directory: fmt::Debug + Send + Sync {
 #[expect(clippy::len_without_is_empty, reason = "it can fail, and an empty file is nothing special")]
 pub trait File: fmt::Debug + Send + Sync {
     /// The length in bytes.
+    ///
+    /// # Errors
+    /// `Io` if the system cannot tell the length.
     fn len(&self) -> Result<u64>;
 
-    /// Reads until the buffer is full or the file ends. Returns the count of bytes.
+    /// Reads from the position `at` until the buffer is full or the file ends.
+    ///
+    /// Returns the number of bytes that were read.
+    ///
+    /// # Errors
+    /// `Io` if the disk fails.
     fn read_at(&self, buffer: &mut [u8], at: u64) -> Result<usize>;
 
-    /// Writes all bytes. The file grows if it has to. After an error, a part of them may be written.
+    /// Writes all bytes at the position `at`. The file grows if necessary.
+    ///
+    /// # Errors
+    /// `NoSpace` if the disk is full, `ReadOnly` if the file was opened for reading, `Io` if the disk fails. After an error, a part of the
+    /// bytes may be written.
     fn write_at(&self, bytes: &[u8], at: u64) -> Result<()>;
 
-    /// Extends the file to `len` with zeros. Does nothing if it is longer already.
+    /// Extends the file with zeros to `len` bytes, unless it is longer already.
     ///
     /// Their space on the disk is taken and their pages are in memory, so the next writes there are fast, and a full disk does not stop
     /// them. The larger the step, the faster are the writes, and the slower is a [`sync`](File::sync) after few of them. After an error,
     /// the file has its old length.
     ///
     /// One thread at a time calls this or [`truncate`](File::truncate). Others may write below the old length meanwhile.
+    ///
+    /// # Errors
+    /// As for [`write_at`](File::write_at).
     fn reserve(&self, len: u64) -> Result<()>;
 
-    /// Cuts the file to `len`. Does nothing if it is shorter already.
+    /// Cuts the file to `len` bytes, unless it is shorter already.
+    ///
+    /// # Errors
+    /// `ReadOnly` if the file was opened for reading, `Io` if the disk fails.
     fn truncate(&self, len: u64) -> Result<()>;
 
-    /// The file of the operating system, if reserved bytes may be written by copying into mapped memory. That has to stop before the file is
-    /// cut.
+    /// The file descriptor, if reserved bytes may be written through mapped memory.
+    ///
+    /// Such writes have to stop before the file is cut.
     fn mappable(&self) -> Option<BorrowedFd<'_>> {
         None
     }
 
     /// Brings all written bytes and the length of the file to the disk.
     ///
-    /// After an error, nobody knows what the disk has, and the next `sync` can succeed although bytes are lost.
+    /// After an error, the content of the disk is unknown, and the next `sync` can succeed although bytes are lost.
+    ///
+    /// # Errors
+    /// `Io` or `NoSpace` if the disk fails or is full, `NotFound` if the file was deleted.
     fn sync(&self) -> Result<()>;
 }
 
@@ -139,7 +198,9 @@ struct LockInner {
 }
 
 impl Lock {
-    /// A lock of the directory `place` for the calling process. Implementations of [`Directory`] call this.
+    /// A lock of the directory `place` for the calling process.
+    ///
+    /// Implementations of [`Directory`] call this.
     ///
     /// `release` is called once to release the lock. In a forked child it is dropped without a call.
     pub fn new(place: impl fmt::Display, release: impl FnOnce() + Send + 'static) -> Self {
@@ -164,7 +225,9 @@ impl Lock {
         }
     }
 
-    /// Fails if this process does not hold the lock any more. On Linux, this only looks at the memory.
+    /// Checks that this process still holds the lock.
+    ///
+    /// On Linux, this needs no system call.
     ///
     /// # Errors
     /// `Closed` after [`release`](Lock::release), and in a child that was forked after the lock was taken.
@@ -173,7 +236,9 @@ impl Lock {
         if self.inner.is_held() { Ok(()) } else { Err(self.inner.error()) }
     }
 
-    /// Lets others lock the directory, although clones still exist. In a forked child it does nothing.
+    /// Releases the lock, even if clones still exist.
+    ///
+    /// In a forked child, this does nothing.
     pub fn release(&self) {
         self.inner.release();
     }

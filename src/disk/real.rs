@@ -20,7 +20,9 @@ const LOCK_NAME: &str = "~lock";
 /// How records are written to files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WriteMode {
-    /// [`Mapped`](Self::Mapped) where it is safe: with ext4, XFS and tmpfs on 64-bit Linux. Else [`SystemCalls`](Self::SystemCalls).
+    /// [`Mapped`](Self::Mapped) where that is safe, and otherwise [`SystemCalls`](Self::SystemCalls).
+    ///
+    /// It is safe with ext4, XFS and tmpfs on 64-bit Linux.
     #[default]
     Automatic,
     /// Records are copied into mapped pages. This is several times faster for small appends.
@@ -63,17 +65,20 @@ impl RealDirectory {
     /// Opens a directory that exists.
     ///
     /// # Errors
-    /// `NotFound` if there is no such directory.
+    /// `NotFound` if there is no such directory, `ReadOnly` if this user may not read it.
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
         let top = open_directory(rustix::fs::CWD, path).map_err(|error| failed(path, error))?;
         Ok(Self { top: Arc::new(top), relative: PathBuf::from("."), path: path.to_owned(), write_mode: WriteMode::default() })
     }
 
-    /// Opens a directory, and creates it if there is none. A new one survives a power cut.
+    /// Opens a directory, and creates it and its parents if they are missing.
+    ///
+    /// A new directory survives a power cut.
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// `ReadOnly` if this user may not write there, `NoSpace` if the disk is full, `NotFound` if a part of the path is a file, `Io` if the
+    /// disk fails.
     pub fn create(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
         match (Self::open(path), path.parent(), path.file_name().and_then(|name| name.to_str())) {

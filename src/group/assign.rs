@@ -39,7 +39,7 @@ pub enum Assignor {
     /// The same as `CooperativeSticky`, under the name of Kafka's older assignor.
     #[doc(alias = "StickyAssignor")]
     Sticky,
-    /// The shares are as even as the subscriptions allow, and few partitions change their member.
+    /// The shares are as even as possible, and few partitions change their member.
     ///
     /// No other assignment is more even. If all members want the same topics, as few partitions move as possible. Otherwise some more
     /// may move, about two in a hundred.
@@ -54,7 +54,7 @@ pub enum Assignor {
 type Rule = dyn Fn(&[MemberDescription], &[TopicPartition]) -> Vec<usize> + Send + Sync;
 
 impl Assignor {
-    /// A rule of your own, under a name that all members of the group have to use.
+    /// A rule of your own, under a name that all members must use.
     ///
     /// The rule gets the members and the partitions that they want, both in order. It returns the index of a member for each partition.
     /// This member must have subscribed to the topic. The rule must not use the broker: the group waits for it.
@@ -82,7 +82,9 @@ impl Assignor {
         Self::Custom(name.into(), Arc::new(rule))
     }
 
-    /// The name by which the members of a group agree. The built-in assignors have Kafka's names.
+    /// The name by which the members of a group agree.
+    ///
+    /// The built-in assignors have Kafka's names.
     pub fn name(&self) -> &str {
         match self {
             Self::Range => "range",

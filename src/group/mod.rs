@@ -32,13 +32,15 @@ use std::time::Duration;
 /// The largest number of groups that can be in use.
 const GROUPS_MAX: usize = 100_000;
 
-/// Where a group stands. The names are Kafka's.
+/// The state of a group. The names are Kafka's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum GroupState {
-    /// It has no members. What it has committed expires some time later.
+    /// The group has no members. Its committed offsets expire some time later.
     Empty,
-    /// Some members still have to give up partitions, or to take them over. They do so when they poll.
+    /// Some members still have to give up partitions, or to take them over.
+    ///
+    /// They do so when they poll.
     CompletingRebalance,
     /// Every member has its partitions.
     Stable,
@@ -50,13 +52,13 @@ pub enum GroupState {
 pub struct GroupDescription {
     /// The name of the group.
     pub name: Arc<str>,
-    /// Where the group stands.
+    /// The state of the group.
     pub state: GroupState,
     /// The name of the assignor that the members use. Empty if there are none.
     pub assignor: Arc<str>,
     /// The members. A broker that was opened for reading knows of none.
     pub members: Vec<MemberDescription>,
-    /// All partitions that a member has, or for which the group has committed an offset.
+    /// All partitions that have a member or a committed offset.
     pub partitions: Vec<GroupPartition>,
 }
 
@@ -68,11 +70,11 @@ pub struct MemberDescription {
     pub member_id: String,
     /// The name of a static member.
     pub instance_id: Option<Arc<str>>,
-    /// What the program calls this consumer.
+    /// The name that the program has given to this consumer.
     pub client_id: Arc<str>,
-    /// The topics that it has subscribed to. Some may not exist.
+    /// The topics that the member has subscribed to. Some may not exist.
     pub topics: BTreeSet<Arc<str>>,
-    /// The partitions that it has, or gets with its next poll.
+    /// The partitions that the member has, or gets with its next poll.
     pub partitions: Vec<TopicPartition>,
 }
 
@@ -82,16 +84,18 @@ pub struct MemberDescription {
 pub struct GroupPartition {
     /// The partition.
     pub partition: TopicPartition,
-    /// What the group has committed.
+    /// The offset that the group has committed.
     pub committed: Option<CommittedOffset>,
-    /// The offset that the next record of the partition gets. `None` if the partition cannot be opened.
+    /// The offset that the next record of the partition gets.
+    ///
+    /// `None` if the partition cannot be opened.
     pub log_end_offset: Option<u64>,
     /// The id of the member that has the partition.
     pub member_id: Option<String>,
 }
 
 impl GroupPartition {
-    /// The number of offsets that the group is behind the end of the partition.
+    /// The number of offsets between the committed offset and the partition's end.
     ///
     /// `None` if the group has committed nothing, or if the end is not known. Where records were removed, fewer are left than this.
     pub fn lag(&self) -> Option<u64> {

@@ -61,9 +61,9 @@ const SHOWN_HEADERS_MAX: usize = 100;
 const POLICY: &str =
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; img-src data:";
 
-/// The routes of the page, of what it shows, and of the figures for Prometheus.
+/// The routes of the page, its data, and the figures for Prometheus.
 ///
-/// They need a tokio runtime. What has to wait for the disk runs on its threads for blocking work.
+/// The routes need a tokio runtime. Calls that wait for the disk run on its threads for blocking work.
 pub fn router(broker: Broker) -> Router {
     let page = || async { ([(header::CONTENT_SECURITY_POLICY, POLICY)], Html(include_str!("page.html"))) };
     Router::new()

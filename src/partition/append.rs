@@ -77,7 +77,9 @@ pub(super) struct Writer {
 }
 
 impl Partition {
-    /// Appends records as one batch: all of them or none. The receipt waits for the durability of the options.
+    /// Appends records as one batch: all of them or none.
+    ///
+    /// The receipt waits for the durability of the options.
     ///
     /// Without a cluster, the records are in the log when this returns, and readers at the level `Written` see them.
     ///
@@ -106,7 +108,9 @@ impl Partition {
         self.append_any(durability, &mut batch, None)
     }
 
-    /// Appends records if the log ends at `expected_end`, so that two writers cannot both append behind the same record.
+    /// Appends records only if the log ends at the offset `expected_end`.
+    ///
+    /// So two writers cannot both append after the same record.
     ///
     /// ```
     /// # use annals::{ErrorKind, Partition, Record};
@@ -128,7 +132,9 @@ impl Partition {
         self.append_any(self.durability(), &mut batch, Some(expected_end))
     }
 
-    /// Appends a batch and empties it. With a batch that is used again and again, this is the fastest way.
+    /// Appends a batch and empties it.
+    ///
+    /// This is the fastest way to append, if the caller uses the same batch again and again.
     ///
     /// # Errors
     /// As for [`Partition::append`]. A batch that was refused still has its records. If a sync or the other brokers fail, it is

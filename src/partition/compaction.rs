@@ -36,7 +36,7 @@ const BUSY_DELAY: Duration = Duration::from_secs(1);
 /// After this time, it is tried again after an error, such as a full disk.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Whether records are removed that a later one with the same key has replaced.
+/// Whether a record is removed when a later record has the same key.
 ///
 /// ```
 /// use annals::{BrokerOptions, Compaction, Record, TopicOptions};
@@ -47,7 +47,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// let prices = broker.create_topic("prices", TopicOptions::new().compaction(Compaction::ByKey(a_day)))?;
 /// prices.partition(0)?.append([Record::new("42").key("apple")]).wait()?;
 ///
-/// // Nobody could say what such a record replaces.
+/// // A record without a key is refused.
 /// assert!(prices.partition(0)?.append([Record::new("42")]).wait().is_err());
 /// # Ok::<(), annals::Error>(())
 /// ```
@@ -56,8 +56,10 @@ pub enum Compaction {
     /// All records stay until the [`Retention`](crate::Retention) deletes them.
     #[default]
     Off,
-    /// The last record of each key stays, unless the [`Retention`](crate::Retention) deletes it. Earlier ones are removed some time later,
-    /// when half of the log was not compacted yet. A partition with a damaged record is not compacted until it is repaired.
+    /// Only the last record of each key stays.
+    ///
+    /// The [`Retention`](crate::Retention) can delete that record, too. Earlier records are removed some time later, when half of the log
+    /// is not compacted yet. A partition with a damaged record is not compacted until it is repaired.
     ///
     /// A record without a value, a tombstone, deletes its key. It stays for at least this time, so that readers see it. A reader that begins
     /// at the start of the log ends with the last value of each key. If it is so slow that it would miss a tombstone, it gets
@@ -76,7 +78,7 @@ pub enum Compaction {
 }
 
 impl Compaction {
-    /// How long tombstones stay at least.
+    /// How long tombstones stay at least. `None` without compaction.
     pub fn tombstone_age(self) -> Option<Duration> {
         match self {
             Self::ByKey(age) => Some(age),

@@ -164,17 +164,19 @@ pub struct PartitionStats {
     pub segment_count: usize,
     /// The space that these files take, in bytes.
     pub disk_bytes: u64,
-    /// Whether the partition keeps its last file open. If not, the next append opens it.
+    /// Whether the partition keeps its last file open.
+    ///
+    /// If not, the next append opens it.
     pub is_open: bool,
 }
 
 impl Partition {
-    /// The options of a partition that is opened by itself.
+    /// The default options, to change them and then open a partition by itself.
     pub fn options() -> PartitionOptions {
         PartitionOptions::default()
     }
 
-    /// Opens the partition in the directory at `path`, which is created if there is none.
+    /// Opens the partition at `path`, and creates the directory if it is missing.
     ///
     /// The partition belongs to the process that opens it. A program that forks has to fork first: every call in a forked child fails.
     ///
@@ -182,14 +184,14 @@ impl Partition {
     /// - `Locked`: another process or another handle has it open for writing.
     /// - `Corrupt`: records that were on the disk are damaged or missing. The message says where, and nothing was changed. The partition can
     ///   still be opened for reading, and [`Partition::repair`] copies all good records.
-    /// - `InvalidInput`: an option is outside its bounds.
+    /// - `InvalidInput`: an option is outside its bounds, or the partition belongs to a topic.
     /// - `ReadOnly`: this user may not write there.
     /// - `Unsupported`: another version of annals has written the files.
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
         Self::options().open(path)
     }
 
-    /// Opens the partition at `path` for reading, also while another process writes to it.
+    /// Opens the partition at `path` for reading, even while another process writes.
     ///
     /// This takes no lock and changes nothing. Each call looks at what the writer has done meanwhile. By default, readers return only records
     /// that are on the disk. All methods that write fail with [`ReadOnly`](ErrorKind::ReadOnly).
@@ -263,7 +265,7 @@ impl Partition {
         Appended { truncations: self.truncations(), offset: self.inner.start(), next_offset: self.inner.end.get() }
     }
 
-    /// Brings everything to the disk that was appended before.
+    /// Syncs all records that were appended before this call.
     ///
     /// # Errors
     /// By the receipt: `Poisoned` or `Io` if that is not possible. Also the first error of an append whose receipt was dropped, and in a
@@ -282,8 +284,13 @@ impl Partition {
         self.inner.wait_durable(records, waker)
     }
 
-    /// Whether there is a record at `offset` or behind it that a reader of this level sees. If not, `waker` is called when that may change:
-    /// also when the log is truncated, opened again or closed. It is kept until then.
+    /// Whether a reader at `level` finds a record at `offset` or later.
+    ///
+    /// If not, the partition keeps `waker`, and calls it when the answer may have changed. It also calls it when the log is truncated,
+    /// reopened or closed.
+    ///
+    /// # Errors
+    /// `Closed` if the partition was closed, `Poisoned` if a write has failed. `Io` if a sync or a read fails.
     pub fn poll_readable(&self, offset: u64, level: Durability, waker: &Waker) -> Result<bool> {
         let inner = &*self.inner;
         inner.refresh()?;
@@ -337,7 +344,7 @@ impl Partition {
         self.inner.start()
     }
 
-    /// The end of the durable records: all records before this offset survive a power cut.
+    /// The offset before which all records survive a power cut.
     pub fn durable_offset(&self) -> u64 {
         // After an error, what was known before is returned.
         let _ = self.inner.refresh();
@@ -388,13 +395,14 @@ impl Partition {
         self.inner.schedule(Duration::ZERO);
     }
 
-    /// Deletes all records before `before`. Returns the offset of the first record that is left.
+    /// Deletes all records before the offset `before`, and returns the new start offset.
     ///
     /// Readers do not return deleted records, also after a restart. The space of whole files becomes free. This needs no free space on the
     /// disk.
     ///
     /// # Errors
-    /// `OutOfRange` if the log ends before this offset. `Poisoned` or `Io` if a write has failed.
+    /// `OutOfRange` if the log ends before this offset. `Poisoned` or `Io` if a write has failed. `Closed` or `ReadOnly` if this handle
+    /// cannot write.
     #[doc(alias = "deleteRecords")]
     pub fn delete_records(&self, before: u64) -> Result<u64> {
         if self.is_replicated() { self.delete_on_all(before) } else { self.delete_here(before) }
@@ -427,7 +435,9 @@ impl Partition {
         Ok(inner.start())
     }
 
-    /// Removes all records from `from` on, and the whole batch that `from` lies in. Returns the new end of the log.
+    /// Removes all records from the offset `from` on, and returns the new end.
+    ///
+    /// The whole batch that contains `from` is removed, so the new end can be before `from`.
     ///
     /// Later records get these offsets again. A receipt for a removed record fails with [`Conflict`](ErrorKind::Conflict), and so does the next
     /// flush of each producer. A reader that has read on behind the new end fails with [`OutOfRange`](ErrorKind::OutOfRange).
@@ -437,6 +447,7 @@ impl Partition {
     ///
     /// # Errors
     /// `OutOfRange` if the record is deleted, `Corrupt` if one before it in the same file is damaged. `Unsupported` in a cluster.
+    /// `Poisoned` or `Io` if a write has failed. `Closed` or `ReadOnly` if this handle cannot write.
     pub fn truncate(&self, from: u64) -> Result<u64> {
         if self.is_replicated() {
             bail!(Unsupported, "a partition that other brokers have copies of cannot be truncated");
@@ -473,7 +484,9 @@ impl Partition {
         Ok(cut_at)
     }
 
-    /// Does what is due in the background: syncs, complete files, retention. With [`Maintenance::Manual`], call it from time to time.
+    /// Does the background work that is due: syncs, completing files, and retention.
+    ///
+    /// With [`Maintenance::Manual`], call it from time to time.
     ///
     /// [`Maintenance::Manual`]: crate::Maintenance::Manual
     ///
@@ -483,7 +496,9 @@ impl Partition {
         self.inner.maintain().map(drop)
     }
 
-    /// Goes on after a failed write or sync, with the records that the disk has. All handles can be used again.
+    /// Recovers the partition after a failed write or sync.
+    ///
+    /// The partition goes on with the records that the disk has. All handles can be used again.
     ///
     /// Records that were acknowledged as durable are there. Of all others, the last ones may be lost.
     ///
@@ -515,11 +530,13 @@ impl Partition {
         Ok(())
     }
 
-    /// Syncs and closes the partition. All handles fail from then on, and the directory can be opened again.
+    /// Syncs and closes the partition.
+    ///
+    /// All handles fail from then on, and the directory can be opened again.
     ///
     /// # Errors
-    /// The reason why the last records may not be on the disk. Also the first error of an append whose receipt was dropped. `Unsupported` in a
-    /// cluster: close the broker.
+    /// `Poisoned`, `Io` or `NoSpace` if the last records may not be on the disk. `Closed` if the partition was closed before. Also the
+    /// first error of an append whose receipt was dropped. `Unsupported` in a cluster: close the broker.
     pub fn close(&self) -> Result<()> {
         if self.is_replicated() {
             // This broker could not carry out the next change.
@@ -585,7 +602,7 @@ impl Partition {
         inner.wake_all();
     }
 
-    /// Sizes and offsets at this moment.
+    /// The sizes and offsets of the partition at this moment.
     ///
     /// # Errors
     /// `Io` or `Corrupt` if a file cannot be read.

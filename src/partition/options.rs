@@ -43,9 +43,9 @@ pub struct TopicOptions {
     pub compaction: Compaction,
     /// Which timestamps records get.
     pub timestamps: TimestampSource,
-    /// What receipts wait for.
+    /// The level that receipts wait for.
     pub durability: Durability,
-    /// What readers see.
+    /// The level that a record needs before a reader returns it.
     pub read_level: Durability,
 }
 
@@ -123,65 +123,93 @@ pub struct PartitionOptions {
 
 impl PartitionOptions {
     setters! {
-        /// The size at which a file is complete and the next one is begun. The default is 64 MiB.
+        /// The size in bytes at which the partition begins a new file.
         ///
-        /// It is between 4 KiB and 1 GiB. A batch that is larger gets a file of its own.
+        /// The default is 64 MiB.
+        ///
+        /// The size must be between 4 KiB and 1 GiB. A batch that is larger gets a file of its own.
         segment_bytes_max: u64 => settings.segment_bytes_max;
 
-        /// The age at which a file is complete. The default is 7 days.
+        /// The age at which the partition begins a new file.
         ///
-        /// Only complete files are deleted, so records may stay so much longer than their retention says.
+        /// The default is 7 days. The age must be at least a second.
+        ///
+        /// Only complete files are deleted, so records may stay this much longer than their retention says.
         segment_age_max: Duration => settings.segment_age_max;
 
-        /// The size of the largest batch as it is stored. The default is 1 MiB.
+        /// The size in bytes of the largest batch, as it is stored.
         ///
-        /// It is between 1 KiB and 64 MiB.
+        /// The default is 1 MiB.
+        ///
+        /// The size must be between 1 KiB and 64 MiB.
         batch_bytes_max: u32 => settings.batch_bytes_max;
 
-        /// How long records are kept. The default is for ever.
+        /// How long records are kept.
+        ///
+        /// The default is for ever.
         retention: Retention => settings.retention;
 
-        /// Whether only the last record of each key is kept. The default is that all records stay.
+        /// Whether only the last record of each key is kept.
+        ///
+        /// The default is that all records stay.
         compaction: Compaction => settings.compaction;
 
-        /// Which timestamps records get. The default is [`TimestampSource::Producer`].
+        /// Which timestamps records get.
+        ///
+        /// The default is [`TimestampSource::Producer`].
         timestamps: TimestampSource => settings.timestamps;
 
-        /// What the receipt of an append waits for. The default is [`Durability::Durable`].
+        /// The level that the receipt of an append waits for.
+        ///
+        /// The default is [`Durability::Durable`].
         durability: Durability => settings.durability;
 
-        /// What readers see. The default is [`Durability::Durable`]: what a reader returned is never lost.
+        /// The level that a record needs before a reader returns it.
+        ///
+        /// The default is [`Durability::Durable`]: a record that was returned is never lost.
         read_level: Durability => settings.read_level;
 
-        /// The space that the log may take on the disk. The default is no limit.
+        /// Limits the disk space of the log, in bytes.
+        ///
+        /// The default is no limit.
         ///
         /// At the limit, the oldest complete files are deleted, also before their retention is over. With the retention `Forever`, appends
         /// fail with [`NoSpace`](ErrorKind::NoSpace).
         ///
-        /// The log takes 20 KiB more for what is not records.
+        /// The log takes 20 KiB more for its metadata.
         disk_bytes_max: u64 => shared.limits.disk_bytes_max;
 
-        /// How many bytes may wait for a sync. The default is 512 MiB.
+        /// How many bytes may wait for a sync.
         ///
-        /// An append that finds more of them waits for the disk, whatever its durability is.
+        /// The default is 512 MiB.
+        ///
+        /// Above this limit, an append waits for the disk, whatever its durability is.
         unsynced_bytes_max: u64 => shared.limits.unsynced_bytes_max;
 
-        /// How files are written. [`PartitionOptions::open_in`] leaves this to the directory.
+        /// How files are written.
+        ///
+        /// The default is [`WriteMode::Automatic`]. [`PartitionOptions::open_in`] ignores this option, and uses the mode of the directory.
         write_mode: WriteMode => shared.write_mode;
 
-        /// Who does the work that nobody waits for, such as retention. The default is two background threads at most.
+        /// Whether background threads do delayed work, such as syncs and retention.
+        ///
+        /// The default is [`Maintenance::Background`]: two threads at most.
         maintenance: Maintenance => shared.maintenance;
 
-        /// Where the time comes from. The default is the clock of the system.
+        /// The source of time.
+        ///
+        /// The default is the clock of the system.
         clock: Clock => shared.clock;
 
-        /// Makes all random numbers the same in each run. The default is another seed for each partition.
+        /// Makes all random numbers the same in each run.
         ///
-        /// This is for simulations. Files with the same random numbers can be taken for each other.
+        /// The default is another seed for each partition.
+        ///
+        /// This is for simulations. Files with the same random numbers can be confused.
         seed: u64 => shared.seed;
     }
 
-    /// Opens the partition in the directory at `path`, which is created if there is none.
+    /// Opens the partition at `path`, and creates the directory if it is missing.
     ///
     /// # Errors
     /// As for [`Partition::open`].
@@ -194,7 +222,7 @@ impl PartitionOptions {
         self.open_in(Arc::new(directory))
     }
 
-    /// Opens the partition in a directory, on whatever disk that is.
+    /// Opens the partition in a [`Directory`], for example on a simulated disk.
     ///
     /// # Errors
     /// As for [`Partition::open`].

@@ -13,7 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 impl Partition {
-    /// Reads from `from` on. The first record that is returned has this offset, or the next one that exists.
+    /// Returns a reader that begins at the offset `from`.
+    ///
+    /// The first record has this offset, or the next one that exists.
     ///
     /// # Errors
     /// By the reader:
@@ -21,7 +23,7 @@ impl Partition {
     ///   reader was so slow that it has missed tombstones: see [`Compaction`](crate::Compaction).
     /// - `Corrupt`: a record is damaged. The message says where.
     /// - `Poisoned`: a write has failed, and what follows may not be on the disk.
-    /// - `Io`, `Closed`.
+    /// - `Io`: a file cannot be read. `Closed`: the partition was closed.
     pub fn read(&self, from: u64) -> Reader {
         let inner = self.inner.clone();
         // A process that only reads may not have heard of earlier truncations.
@@ -51,7 +53,9 @@ impl Partition {
         Ok(None)
     }
 
-    /// The offset of the first record with this timestamp or a later one. `None`: there is none.
+    /// The offset of the first record with this timestamp or a later one.
+    ///
+    /// Returns `None` if there is no such record.
     ///
     /// Timestamps need not be in order.
     ///
@@ -128,19 +132,25 @@ pub(super) type Place = Mutex<Option<(Arc<Segment>, Frames)>>;
 
 impl Reader {
     setters! {
-        /// Ends before the record with the offset `until`. The default is the end of the log.
+        /// Ends before the record with the offset `until`.
+        ///
+        /// The default is the end of the log.
         until: u64 => until;
 
-        /// What is returned. The default is the `read_level` of the options.
+        /// The level that a record needs before this reader returns it.
+        ///
+        /// The default is the `read_level` of the options.
         level: Durability => level;
     }
 
-    /// The offset at which the next call reads on.
+    /// The offset that the reader reads next.
     pub fn position(&self) -> u64 {
         self.position
     }
 
-    /// Lets the next call read from `position` on. The reader can be used again after an error.
+    /// Moves the reader to the offset `position`.
+    ///
+    /// After an error, this makes the reader usable again.
     pub fn seek(&mut self, position: u64) {
         let _ = self.inner.refresh();
         let truncations = self.inner.cuts.read().count;

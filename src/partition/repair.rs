@@ -64,7 +64,9 @@ impl Partition {
         Ok(damage)
     }
 
-    /// Copies everything good of a damaged partition to a new one. Returns the offsets that are lost.
+    /// Copies all good records of a damaged partition to a new partition.
+    ///
+    /// Returns the offsets that are lost.
     ///
     /// All records keep their offsets. Readers pass over the lost ones, as they do in Kafka after a compaction. Only a lock file is
     /// added to the original.

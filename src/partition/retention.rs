@@ -3,7 +3,9 @@
 use crate::record::Timestamp;
 use std::time::Duration;
 
-/// How long records are kept. Whole segments are deleted, the oldest first, in all partitions that were used since the start.
+/// How long records are kept.
+///
+/// Whole segments are deleted, the oldest first. This happens in all partitions that were used since the program started.
 ///
 /// ```
 /// use annals::{Partition, Retention};
@@ -16,22 +18,22 @@ pub enum Retention {
     /// Nothing is deleted.
     #[default]
     Forever,
-    /// A segment is deleted when its last record was appended so long ago.
+    /// A segment is deleted when its last record is older than this.
     ///
     /// The time while the log is closed counts as well, but for each restart at most a quarter of this age, or of the time for which
     /// tombstones stay if that is shorter. So a clock that is set does not make fresh records old. While the computer sleeps, records do not
     /// become older.
     #[doc(alias = "retention.ms")]
     Age(Duration),
-    /// A segment is deleted if the others of its partition still have at least so many bytes.
+    /// A segment is deleted if the partition keeps this many bytes without it.
     #[doc(alias = "retention.bytes")]
     Bytes(u64),
-    /// A segment is deleted for one reason or the other.
+    /// A segment is deleted as soon as `Age` or `Bytes` would delete it.
     AgeOrBytes(Duration, u64),
 }
 
 impl Retention {
-    /// The age at which records are deleted.
+    /// The age at which records are deleted, if there is one.
     pub fn age(self) -> Option<Duration> {
         match self {
             Self::Age(age) | Self::AgeOrBytes(age, _) => Some(age),
@@ -39,7 +41,7 @@ impl Retention {
         }
     }
 
-    /// The size that the log keeps at least.
+    /// The size in bytes that the log keeps at least, if there is one.
     pub fn bytes(self) -> Option<u64> {
         match self {
             Self::Bytes(bytes) | Self::AgeOrBytes(_, bytes) => Some(bytes),

@@ -107,8 +107,8 @@ impl Batch {
 
     /// Adds a record.
     ///
-    /// Records without a timestamp get the time at which the batch is appended. A batch in which only some records have a timestamp
-    /// is refused then.
+    /// Records without a timestamp get the time at which the batch is appended. If only some records have a timestamp, the append fails
+    /// with `InvalidInput`.
     #[inline]
     pub fn push(&mut self, record: &Record<'_>) {
         if record.timestamp.is_none() {
@@ -178,7 +178,7 @@ impl Batch {
         self.count == 0
     }
 
-    /// Removes all records.
+    /// Removes all records, and keeps the memory.
     pub fn clear(&mut self) {
         (self.end, self.count, self.untimed, self.lacks_keys) = (FRAME_LEN + BATCH_HEADER_LEN, 0, 0, false);
     }

@@ -19,7 +19,7 @@ use std::iter::FusedIterator;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Which time a record gets that is stored.
+/// The source of the timestamps of stored records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TimestampSource {
     /// The record's own timestamp, or the time at which it was sent.
@@ -52,10 +52,12 @@ impl fmt::Display for TopicPartition {
     }
 }
 
-/// A name and a value that travel with a record. A record can have several headers of one name.
+/// A name and a value that are stored with a record.
+///
+/// A record can have several headers of one name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header<'a> {
-    /// What the value is about.
+    /// The name of the header.
     pub name: &'a str,
     /// The value. `None` is not the same as an empty value.
     pub value: Option<&'a [u8]>,
@@ -79,13 +81,13 @@ impl<'a> Header<'a> {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Record<'a> {
-    /// Decides into which partition the record goes. An empty key is a key.
+    /// The key, which chooses the partition. An empty key is a key.
     pub key: Option<&'a [u8]>,
-    /// What is stored. `None` is a tombstone.
+    /// The value. `None` is a tombstone.
     pub value: Option<&'a [u8]>,
-    /// Names and values that travel with the record.
+    /// Names and values that are stored with the record.
     pub headers: &'a [Header<'a>],
-    /// When the event happened. `None`: at the time at which the record is sent.
+    /// The time of the event. `None`: the time when the record is sent.
     pub timestamp: Option<Timestamp>,
 }
 
@@ -95,24 +97,28 @@ impl<'a> Record<'a> {
         Self { value: Some(value.as_ref()), ..Self::tombstone() }
     }
 
-    /// A record without a value. With a key, it says that there is nothing under this key any more.
+    /// A record without a value, which deletes its key.
+    ///
+    /// See [`Compaction`](crate::Compaction) and [`Table`](crate::Table).
     pub fn tombstone() -> Self {
         Self { key: None, value: None, headers: &[], timestamp: None }
     }
 
-    /// Sets the key, which decides into which partition the record goes.
+    /// Sets the key, which chooses the partition of the record.
     #[must_use]
     pub fn key(self, key: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
         Self { key: Some(key.as_ref()), ..self }
     }
 
-    /// Sets the headers: names and values that travel with the record.
+    /// Sets the headers: names and values that are stored with the record.
     #[must_use]
     pub fn headers(self, headers: &'a [Header<'a>]) -> Self {
         Self { headers, ..self }
     }
 
-    /// Sets the time of the event. The default is the time at which the record is sent.
+    /// Sets the time of the event.
+    ///
+    /// The default is the time at which the record is sent.
     #[must_use]
     pub fn timestamp(self, timestamp: Timestamp) -> Self {
         Self { timestamp: Some(timestamp), ..self }
@@ -121,7 +127,7 @@ impl<'a> Record<'a> {
 
 /// Records that were read, in the order of their offsets.
 ///
-/// They share the memory into which they were read. So a clone is cheap, and as long as one of them is kept, the memory of all is.
+/// They share the memory into which they were read. So a clone is cheap, and all of this memory stays in use until the last clone is dropped.
 #[derive(Clone, Default)]
 pub struct Records {
     chunks: Vec<Chunk>,
@@ -173,7 +179,7 @@ impl Records {
         self.chunks.iter().all(|chunk| chunk.range.is_empty())
     }
 
-    /// The records in order. Those of one partition follow each other.
+    /// Iterates over the records in order, one partition after the other.
     pub fn iter(&self) -> Iter<'_> {
         self.into_iter()
     }
@@ -275,7 +281,7 @@ impl fmt::Debug for Iter<'_> {
     }
 }
 
-/// A record that was read.
+/// A record that was read. It borrows from its [`Records`].
 #[derive(Clone, Copy)]
 pub struct RecordRef<'a> {
     batches: &'a Batches,
@@ -304,7 +310,7 @@ impl<'a> RecordRef<'a> {
         self.entry.offset
     }
 
-    /// When the event happened, or when the record was appended: see [`TimestampSource`].
+    /// The time of the event or of the append: see [`TimestampSource`].
     #[inline]
     pub fn timestamp(&self) -> Timestamp {
         self.entry.timestamp
@@ -316,7 +322,7 @@ impl<'a> RecordRef<'a> {
         self.entry.key.of(&self.batches.buffer)
     }
 
-    /// The value. A tombstone has none, and then this is empty.
+    /// The value. It is empty for a tombstone.
     #[inline]
     pub fn value(&self) -> &'a [u8] {
         self.entry.value.of(&self.batches.buffer).unwrap_or_default()
@@ -333,7 +339,9 @@ impl<'a> RecordRef<'a> {
         headers(&self.batches.buffer, self.entry.value.end())
     }
 
-    /// The value of the last header with this name. `None`: there is none, or it has no value.
+    /// The value of the last header with this name.
+    ///
+    /// `None`: there is none, or it has no value.
     pub fn header(&self, name: &str) -> Option<&'a [u8]> {
         self.headers().filter(|header| header.name == name).last()?.value
     }

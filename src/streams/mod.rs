@@ -71,7 +71,7 @@ const CHECKPOINT_SEGMENT_BYTES_MAX: u64 = 16 << 20;
 /// A state can be as large as any batch.
 const CHECKPOINT_BATCH_BYTES_MAX: u32 = 64 << 20;
 
-/// The settings of a process that is about to be built. See [`Broker::process`].
+/// The options of a process, from [`Broker::process`].
 #[derive(Clone, Debug)]
 pub struct ProcessOptions {
     broker: Broker,
@@ -83,7 +83,9 @@ pub struct ProcessOptions {
 }
 
 impl Broker {
-    /// The options of a process: a function that is called for each record of some topics. See [`streams`](crate::streams).
+    /// The options of a new process, which calls a function for each record.
+    ///
+    /// See [`streams`](crate::streams).
     ///
     /// `name` is the name of its group. Its checkpoints are in the topic `NAME-checkpoints`.
     pub fn process(&self, name: impl Into<String>) -> ProcessOptions {
@@ -93,10 +95,12 @@ impl Broker {
 }
 
 impl ProcessOptions {
-    /// The topics to read. If there are several, a key has one state for all of them.
+    /// The topics to read.
     ///
-    /// They need the same number of partitions, so that a key has the same partition in each. To join a stream with a table, read both: keep
-    /// the last record of the table in the state, and use it for the records of the stream.
+    /// If there are several, a key has one state for all of them.
+    ///
+    /// The topics need the same number of partitions, so that a key has the same partition in each. To join a stream with a table, read
+    /// both: keep the last record of the table in the state, and use it for the records of the stream.
     #[must_use]
     pub fn from<N: Into<String>>(mut self, topics: impl IntoIterator<Item = N>) -> Self {
         self.inputs = topics.into_iter().map(Into::into).collect();
@@ -104,14 +108,18 @@ impl ProcessOptions {
     }
 
     setters! {
-        /// Does not store the states, but reads the records of this time again after a restart. The default is to store the states.
+        /// Rebuilds the states from recent records after a restart, instead of storing them.
+        ///
+        /// The process reads the records of this length of time again. The default is to store the states.
         ///
         /// This is faster for windows of minutes or hours. It works for one input topic, and if the state depends on nothing but these records.
         /// Choose a longer time than the window, by as much as a record can be late. A state can be forgotten when its key had no record for so
         /// long.
         replay: Duration => memory;
 
-        /// How long results wait for a checkpoint. The default is 100 milliseconds.
+        /// How long results wait for a checkpoint.
+        ///
+        /// The default is 100 milliseconds.
         ///
         /// Each checkpoint syncs one file for each partition that was read, and one for each that got results. After a crash, the work since the
         /// last one is done again.
@@ -119,8 +127,9 @@ impl ProcessOptions {
         checkpoint_every: Duration => checkpoint_every;
     }
 
-    /// Builds a process that calls `step` for each record, with the state of its key. Records without a key share one for each
-    /// partition.
+    /// Builds a process that calls `step` for each record, with its key's state.
+    ///
+    /// Records without a key share one state for each partition.
     ///
     /// # Errors
     /// - `InvalidInput`: there is no input topic, or there are several and `replay` is set. The input topics have different numbers of
@@ -292,7 +301,9 @@ impl<'f, S: State> Process<'f, S> {
         Self { steps: self.steps.on_time(interval, action), ..self }
     }
 
-    /// Handles the next records, and returns how many there were. Without any, it waits until there are some or the time is over.
+    /// Handles the next records, and returns how many there were.
+    ///
+    /// If there are none, it waits up to `timeout` for some.
     ///
     /// If it returns 0, all results so far are sent.
     ///
@@ -355,7 +366,7 @@ impl<'f, S: State> Process<'f, S> {
 
 debug!(<S> Process<'_, S>, |process| options: process.options);
 
-/// Calls the function of a process in a test, without a broker, a disk, or time that passes.
+/// Tests the function of a process without a broker, a disk or a clock.
 ///
 /// ```
 /// use annals::streams::{Output, TestDriver};
@@ -382,18 +393,18 @@ pub struct TestDriver<'f, S> {
 }
 
 impl<'f, S: State> TestDriver<'f, S> {
-    /// Takes the function that [`ProcessOptions::build`] gets.
+    /// Creates a driver for the function that [`ProcessOptions::build`] would get.
     pub fn new(step: impl FnMut(&mut S, &RecordRef<'_>, &mut Output<'_>) + Send + 'f) -> Self {
         Self { steps: Steps::new(step), states: States::new(None), next_offset: 0, last_time: Timestamp::default() }
     }
 
-    /// As [`Process::on_time`].
+    /// Also calls `action` when time passes a multiple of `interval`, as [`Process::on_time`] does.
     #[must_use]
     pub fn on_time(self, interval: Duration, action: impl FnMut(&[u8], &mut S, Timestamp, &mut Output<'_>) + Send + 'f) -> Self {
         Self { steps: self.steps.on_time(interval, action), ..self }
     }
 
-    /// Lets the process handle a record of a topic. Returns what it sends.
+    /// Calls the function with a record of `topic`, and returns the results.
     ///
     /// Without a timestamp, the record has the one of the record before.
     pub fn send(&mut self, topic: &str, record: &Record<'_>) -> Vec<TestOutput> {

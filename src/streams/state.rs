@@ -39,7 +39,9 @@ pub trait State: Default + PartialEq + Send + 'static {
     /// Appends the state to `bytes`.
     fn store(&self, bytes: &mut Vec<u8>);
 
-    /// Takes a state off the front of `bytes`. `None`: these are not the bytes of such a state.
+    /// Takes a state off the front of `bytes`.
+    ///
+    /// Returns `None` if the bytes are not a state of this type.
     fn load(bytes: &mut &[u8]) -> Option<Self>;
 }
 
@@ -171,13 +173,13 @@ pub struct Sliding<T> {
 }
 
 impl<T> Sliding<T> {
-    /// Adds a value. It may be older than others.
+    /// Adds a value. Its time may be earlier than that of other values.
     pub fn push(&mut self, time: Timestamp, value: T) {
         let index = self.values.iter().rposition(|(other, _)| *other <= time).map_or(0, |before| before + 1);
         self.values.insert(index, (time, value));
     }
 
-    /// The values of the last `length` up to `now`. Older values are forgotten.
+    /// Returns the values of the last `length` up to `now`, and forgets older ones.
     pub fn last(&mut self, length: Duration, now: Timestamp) -> impl Iterator<Item = &T> {
         let from = now - length;
         while self.values.front().is_some_and(|(time, _)| *time <= from) {
@@ -187,9 +189,11 @@ impl<T> Sliding<T> {
     }
 }
 
-/// What can be put into a [`Windows`]: a summary of some values.
+/// A summary of values, which [`Windows`] keeps for each window.
 pub trait Aggregate: Default {
-    /// Adds the values of `other`. Two sessions become one when a record arrives between them.
+    /// Adds the values of `other`.
+    ///
+    /// Two sessions become one when a record arrives between them.
     fn merge(&mut self, other: Self);
 }
 
@@ -198,7 +202,7 @@ pub trait Aggregate: Default {
 pub struct Summary {
     /// How many numbers there are.
     pub count: u64,
-    /// All numbers together.
+    /// The sum of the numbers.
     pub sum: f64,
     /// The smallest number. 0 if there is none.
     pub min: f64,
@@ -243,7 +247,9 @@ impl<T> Aggregate for Vec<T> {
     }
 }
 
-/// An aggregate for each window of time: tumbling windows of a fixed length, or sessions that end after a pause.
+/// An aggregate for each window of time.
+///
+/// The windows are tumbling windows of a fixed length, or sessions that end after a pause.
 ///
 /// ```
 /// use annals::{Timestamp, streams::{Summary, Windows}};
@@ -270,21 +276,25 @@ pub struct Windows<A> {
 pub struct Window<A> {
     /// The first moment of the window.
     pub start: Timestamp,
-    /// The first moment behind the window.
+    /// The first moment after the window.
     pub end: Timestamp,
     /// The summary of its values.
     pub aggregate: A,
 }
 
 impl<A: Aggregate> Windows<A> {
-    /// The aggregate of the window of this `length` in which `time` lies. Windows begin at multiples of their length since 1970.
+    /// The aggregate of the window of this `length` that contains `time`.
+    ///
+    /// Windows begin at multiples of their length since 1970.
     pub fn tumbling(&mut self, length: Duration, time: Timestamp) -> &mut A {
         let length = millis(length).max(1);
         let start = time.as_millis().div_euclid(length).saturating_mul(length);
         self.window(start, start.saturating_add(length))
     }
 
-    /// The aggregate of the session in which `time` lies. A session ends when no record has come for `pause`.
+    /// The aggregate of the session that contains `time`.
+    ///
+    /// A session ends when no record has come for `pause`.
     ///
     /// A record that arrives late can join two sessions.
     pub fn session(&mut self, pause: Duration, time: Timestamp) -> &mut A {
@@ -321,7 +331,7 @@ impl<A: Aggregate> Windows<A> {
         self.windows.drain(..count)
     }
 
-    /// The windows that are there, the oldest first.
+    /// Iterates over the windows, the oldest first.
     pub fn iter(&self) -> impl Iterator<Item = &Window<A>> {
         self.windows.iter()
     }

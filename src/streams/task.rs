@@ -694,7 +694,7 @@ impl OutputPartition {
     }
 }
 
-/// Takes the results of a function.
+/// The handle through which the function of a process sends its results.
 pub struct Output<'a> {
     target: Target<'a>,
     /// The partition and the time of the record that the function handles.
@@ -712,12 +712,13 @@ pub(super) enum Target<'a> {
 }
 
 impl Output<'_> {
-    /// Sends a record to a topic, to the partition of its key. The topic has to exist.
+    /// Sends a record to an existing topic, to the partition of its key.
     ///
     /// Without a key, the record goes to the partition with the number of the input partition. Without a timestamp, it gets the one of the
     /// record that the function handles.
     ///
-    /// If this fails, [`Process::poll`](super::Process::poll) returns the error: `NotFound` if there is no such topic, `TooLarge` if it does
+    /// # Errors
+    /// [`Process::poll`](super::Process::poll) returns them: `NotFound` if there is no such topic, `TooLarge` if it does
     /// not take so large a record, `InvalidInput` if it is compacted by key and the record has none.
     pub fn send(&mut self, topic: &str, record: &Record<'_>) {
         let record = record.timestamp(record.timestamp.unwrap_or(self.time));
