@@ -71,6 +71,11 @@ pub(crate) trait Peers: fmt::Debug + Send + Sync {
 
 impl BrokerOptions {
     /// The default options, which [`Broker::open`] uses.
+    ///
+    #[doc = example!()]
+    /// let broker = BrokerOptions::new().open_in_memory()?;
+    /// assert!(broker.topics()?.is_empty());
+    #[doc = example!(end)]
     pub fn new() -> Self {
         Self::default()
     }
@@ -84,6 +89,12 @@ impl BrokerOptions {
         /// there is nothing to delete, appends fail with [`NoSpace`](ErrorKind::NoSpace).
         ///
         /// Each partition takes 20 KiB more for its metadata. To count their files, all partitions are opened together with the broker.
+        ///
+        #[doc = setter_example!()]
+        /// let broker = Broker::options().disk_bytes_max(100_000).open_in_memory()?;
+        /// let log = broker.create_topic("videos", TopicOptions::new())?.partition(0)?;
+        /// assert_eq!(log.append([Record::new(&[0; 200_000])]).wait().unwrap_err().kind(), ErrorKind::NoSpace);
+        #[doc = example!(end)]
         disk_bytes_max: u64 => shared.limits.disk_bytes_max;
 
         /// How many bytes may wait for a sync.
@@ -91,6 +102,11 @@ impl BrokerOptions {
         /// The default is 512 MiB.
         ///
         /// Above this limit, an append waits for the disk, whatever its durability is.
+        ///
+        #[doc = setter_example!()]
+        /// // On a slow memory card, a small limit keeps each sync short.
+        /// let broker = Broker::options().unsynced_bytes_max(8 << 20).open_in_memory()?;
+        #[doc = example!(end)]
         unsynced_bytes_max: u64 => shared.limits.unsynced_bytes_max;
 
         /// How many partitions keep a file open.
@@ -98,6 +114,15 @@ impl BrokerOptions {
         /// The default is half of the files that the process may open.
         ///
         /// There can be any number of partitions: the one that was not used for the longest time is closed, and opened again when it is needed.
+        ///
+        #[doc = setter_example!()]
+        /// let broker = Broker::options().open_files_max(10).open_in_memory()?;
+        /// let devices = broker.create_topic("devices", TopicOptions::new().partitions(20))?;
+        /// for number in 0..20 {
+        ///     devices.partition(number)?.append([Record::new("online")]).wait()?;
+        /// }
+        /// assert!(!devices.partition(0)?.stats()?.is_open);
+        #[doc = example!(end)]
         open_files_max: usize => shared.limits.open_files_max;
 
         /// How long a group without members keeps its committed offsets.
@@ -105,22 +130,45 @@ impl BrokerOptions {
         /// The default is 7 days.
         ///
         /// A consumer that uses `assign` is no member. Its offsets are kept for this time after its last commit, even while it still runs.
+        ///
+        #[doc = setter_example!()]
+        /// // A report runs once a month, and has to go on where it stopped.
+        /// let broker = Broker::options().offsets_retention(Duration::from_secs(40 * 86_400)).open_in_memory()?;
+        #[doc = example!(end)]
         #[doc(alias = "offsets.retention.minutes")]
         offsets_retention: Duration => offsets_retention;
 
         /// How files are written.
         ///
         /// The default is [`WriteMode::Automatic`]. [`BrokerOptions::open_in`] ignores this option, and uses the mode of the directory.
+        ///
+        #[doc = setter_example!(path)]
+        /// // Slower, but the process survives if another program truncates a file.
+        /// let broker = Broker::options().write_mode(WriteMode::SystemCalls).open(&path)?;
+        #[doc = example!(end)]
         write_mode: WriteMode => shared.write_mode;
 
         /// Whether background threads do delayed work, such as syncs and retention.
         ///
         /// The default is [`Maintenance::Background`]: two threads at most.
+        ///
+        #[doc = setter_example!()]
+        /// let broker = Broker::options().maintenance(Maintenance::Manual).open_in_memory()?;
+        /// broker.maintain(); // in the main loop of the program
+        #[doc = example!(end)]
         maintenance: Maintenance => shared.maintenance;
 
         /// The source of time.
         ///
         /// The default is the clock of the system.
+        ///
+        #[doc = setter_example!()]
+        /// let noon = Timestamp::from_millis(12 * 3_600_000);
+        /// let broker = Broker::options().clock(Clock::manual(noon)).open_in_memory()?;
+        /// let log = broker.create_topic("orders", TopicOptions::new())?.partition(0)?;
+        /// log.append([Record::new("42")]).wait()?;
+        /// assert_eq!(log.read(0).next().unwrap()?.iter().next().unwrap().timestamp(), noon);
+        #[doc = example!(end)]
         clock: Clock => shared.clock;
 
         /// Makes all random numbers the same in each run.
@@ -128,10 +176,20 @@ impl BrokerOptions {
         /// The default is another seed for each broker.
         ///
         /// This is for simulations. Topics with the same random numbers can be confused, so each start needs a seed of its own.
+        ///
+        #[doc = setter_example!()]
+        /// let run = || Broker::options().seed(7).open_in_memory()?.create_topic("orders", TopicOptions::new());
+        /// assert_eq!(run()?.id(), run()?.id());
+        #[doc = example!(end)]
         seed: u64 => shared.seed;
     }
 
     /// Opens the broker at `path`, and creates the directory if it is missing.
+    ///
+    #[doc = example!(path)]
+    /// let broker = Broker::options().disk_bytes_max(10 << 30).open(&path)?;
+    /// assert!(path.is_dir());
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As for [`Broker::open`].
@@ -141,6 +199,13 @@ impl BrokerOptions {
     }
 
     /// Opens the broker in a [`Directory`], for example on a simulated disk.
+    ///
+    #[doc = example!()]
+    /// let disk = SimDisk::new(1);
+    /// Broker::options().open_in(disk.root())?.create_topic("orders", TopicOptions::new())?;
+    /// let restarted = Broker::options().open_in(disk.after_power_cut().root())?;
+    /// assert_eq!(restarted.topics()?, ["orders"]);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As for [`Broker::open`].
@@ -166,6 +231,11 @@ impl BrokerOptions {
     ///
     /// Its records are gone when it is dropped.
     ///
+    #[doc = example!()]
+    /// let broker = Broker::options().open_in_memory()?;
+    /// assert!(broker.topics()?.is_empty());
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// `Io` if the background thread cannot be started. With the option `cluster`, also the errors that are listed there.
     #[cfg(feature = "sim")]
@@ -175,6 +245,12 @@ impl BrokerOptions {
     }
 
     /// Opens the broker at `path` for reading.
+    ///
+    #[doc = example!(path)]
+    /// Broker::open(&path)?.create_topic("orders", TopicOptions::new())?;
+    /// let viewer = Broker::options().open_files_max(16).open_read_only(&path)?;
+    /// assert_eq!(viewer.topics()?, ["orders"]);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As for [`Broker::open_read_only`].
@@ -285,6 +361,11 @@ impl Drop for Reservation<'_> {
 }
 
 /// The figures of a broker at one moment, from [`Broker::stats`].
+///
+#[doc = example!(orders)]
+/// let (partition, stats) = broker.stats()?.partitions.remove(0);
+/// assert_eq!((partition, stats?.log_end_offset), (("orders", 0).into(), 3));
+#[doc = example!(end)]
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct BrokerStats {
@@ -298,11 +379,23 @@ pub struct BrokerStats {
 
 impl Broker {
     /// The largest number of topics.
+    ///
+    #[doc = example!(broker)]
+    /// let has_room = broker.topics()?.len() < Broker::TOPICS_MAX;
+    /// assert!(has_room);
+    #[doc = example!(end)]
     pub const TOPICS_MAX: usize = 100_000;
 
     /// Opens the broker at `path`, and creates the directory if it is missing.
     ///
     /// The broker belongs to the process that opens it. A program that forks has to fork first: every call in a forked child fails.
+    ///
+    #[doc = example!(path)]
+    /// let broker = Broker::open(&path)?;
+    /// broker.create_topic("orders", TopicOptions::new())?;
+    /// broker.close()?;
+    /// assert_eq!(Broker::open(&path)?.topics()?, ["orders"]);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// - `Locked`: another process or another handle has the directory open. This waits a second for the background thread of a broker that
@@ -320,6 +413,13 @@ impl Broker {
     /// All methods that write fail with [`ReadOnly`](ErrorKind::ReadOnly). A member of a group reads the topics and partitions that were there
     /// when it joined.
     ///
+    #[doc = example!(path)]
+    /// let (writer, viewer) = (Broker::open(&path)?, Broker::open_read_only(&path)?);
+    /// writer.create_topic("orders", TopicOptions::new())?;
+    /// assert_eq!(viewer.topics()?, ["orders"]);
+    /// assert_eq!(viewer.delete_topic("orders").unwrap_err().kind(), ErrorKind::ReadOnly);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// `NotFound` if there is no such directory. Otherwise as for [`Broker::open`].
     pub fn open_read_only(path: impl AsRef<Path>) -> Result<Self> {
@@ -327,6 +427,10 @@ impl Broker {
     }
 
     /// The default options, to change them and then open a broker.
+    ///
+    #[doc = example!(path)]
+    /// let broker = Broker::options().disk_bytes_max(10 << 30).open(&path)?;
+    #[doc = example!(end)]
     pub fn options() -> BrokerOptions {
         BrokerOptions::new()
     }
@@ -334,6 +438,12 @@ impl Broker {
     /// Creates a topic. It survives a power cut when this returns.
     ///
     /// A name consists of 1 to 249 letters, digits, `.`, `_` and `-`. A broker has up to 100,000 topics.
+    ///
+    #[doc = example!(broker)]
+    /// broker.create_topic("orders", TopicOptions::new().partitions(3))?;
+    /// let again = broker.create_topic("orders", TopicOptions::new());
+    /// assert_eq!(again.unwrap_err().kind(), ErrorKind::AlreadyExists);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// - `AlreadyExists`: there is a topic of this name.
@@ -360,6 +470,12 @@ impl Broker {
     ///
     /// An existing topic keeps its options.
     ///
+    #[doc = example!(broker)]
+    /// broker.ensure_topic("orders", TopicOptions::new().partitions(3))?;
+    /// let orders = broker.ensure_topic("orders", TopicOptions::new().partitions(8))?;
+    /// assert_eq!(orders.partition_count(), 3);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// As for [`Broker::create_topic`] and [`Broker::topic`], except `AlreadyExists` and `NotFound`.
     pub fn ensure_topic(&self, name: &str, options: TopicOptions) -> Result<Topic> {
@@ -376,6 +492,10 @@ impl Broker {
 
     /// Returns an existing topic.
     ///
+    #[doc = example!(orders)]
+    /// assert_eq!(broker.topic("orders")?.partition(0)?.log_end_offset(), 3);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// - `NotFound`: there is no topic of this name.
     /// - `InvalidInput`: no topic can have this name.
@@ -388,6 +508,12 @@ impl Broker {
     }
 
     /// The names of all topics in sorted order, including damaged topics.
+    ///
+    #[doc = example!(broker)]
+    /// broker.create_topic("payments", TopicOptions::new())?;
+    /// broker.create_topic("orders", TopicOptions::new())?;
+    /// assert_eq!(broker.topics()?, ["orders", "payments"]);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// `Io` if the directory cannot be read, `Closed` if the broker was closed.
@@ -447,6 +573,11 @@ impl Broker {
     ///
     /// Producers, partitions and consumers with assigned partitions fail from then on. Members of groups lose its partitions.
     ///
+    #[doc = example!(topic)]
+    /// broker.delete_topic("orders")?;
+    /// assert_eq!(orders.partition(0).unwrap_err().kind(), ErrorKind::NotFound);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// `ReadOnly` if the broker cannot write. Otherwise as for [`Broker::topic`]. After `Io`, the topic may still exist.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
@@ -480,6 +611,11 @@ impl Broker {
 
     /// The number of topics, and the figures of each partition in use.
     ///
+    #[doc = example!(orders)]
+    /// let stats = broker.stats()?;
+    /// assert_eq!((stats.topic_count, stats.partitions.len()), (1, 1));
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// As for [`Broker::topics`].
     pub fn stats(&self) -> Result<BrokerStats> {
@@ -493,6 +629,14 @@ impl Broker {
     /// Does the background work that is due.
     ///
     /// With [`Maintenance::Manual`], call it from time to time.
+    ///
+    #[doc = example!(topic)]
+    /// let producer = broker.producer().linger(Duration::from_millis(5)).build()?;
+    /// producer.send(&orders, Record::new("42"))?;
+    /// clock.advance(Duration::from_millis(5)); // the manual clock of the broker
+    /// broker.maintain();
+    /// assert_eq!(orders.partition(0)?.log_end_offset(), 1);
+    #[doc = example!(end)]
     pub fn maintain(&self) {
         for schedule in [self.timer(), self.upkeep()] {
             schedule.run_due();
@@ -506,6 +650,11 @@ impl Broker {
     /// All handles fail from then on, and the directory can be opened again.
     ///
     /// If another thread is closing it, this returns at once.
+    ///
+    #[doc = example!(broker)]
+    /// broker.close()?;
+    /// assert_eq!(broker.topics().unwrap_err().kind(), ErrorKind::Closed);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// The first reason why a record may not be on the disk: `Io`, `NoSpace` or `Poisoned`, or the error of a record that no receipt and no
@@ -553,6 +702,11 @@ impl Broker {
 impl Broker {
     /// The names of all groups with members or committed offsets, in sorted order.
     ///
+    #[doc = example!(topic)]
+    /// let member = broker.consumer().group("billing").subscribe(["orders"]).build()?;
+    /// assert_eq!(broker.groups()?, ["billing"]);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// `Corrupt` if the committed offsets are damaged, `Closed` if the broker was closed.
     #[doc(alias = "listGroups")]
@@ -561,6 +715,11 @@ impl Broker {
     }
 
     /// Describes a group: its members, their partitions, and how far each was read.
+    ///
+    #[doc = example!(consumer)]
+    /// consumer.commit_offsets([(("orders", 0), 1)]).wait()?;
+    /// assert_eq!(broker.describe_group("billing")?.partitions[0].lag(), Some(2));
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// `NotFound` if there is no such group, `InvalidInput` if no group can have this name. Otherwise as for [`Broker::groups`].
@@ -574,6 +733,12 @@ impl Broker {
     }
 
     /// Deletes the committed offsets of a group.
+    ///
+    #[doc = example!(consumer)]
+    /// consumer.commit().wait()?;
+    /// broker.delete_group("billing")?;
+    /// assert!(broker.groups()?.is_empty());
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// `Conflict` if the group has members, `NotFound` if there is no such group, `ReadOnly` if the broker cannot write. Otherwise as for

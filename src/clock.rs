@@ -51,6 +51,11 @@ fn shown_by(hands: &Mutex<Hands>) -> Timestamp {
 
 impl Clock {
     /// The clock of the system.
+    ///
+    #[doc = example!()]
+    /// let year_2020 = Timestamp::from_millis(1_577_836_800_000);
+    /// assert!(Clock::system().timestamp() > year_2020);
+    #[doc = example!(end)]
     pub fn system() -> Self {
         Self { start: Instant::now(), manual: None }
     }
@@ -58,12 +63,24 @@ impl Clock {
     /// A clock that shows `time` until the program moves it.
     ///
     /// Clones are the same clock.
+    ///
+    #[doc = example!()]
+    /// let clock = Clock::manual(Timestamp::from_millis(1_000));
+    /// clock.clone().advance(Duration::from_secs(1));
+    /// assert_eq!(clock.timestamp().as_millis(), 2_000);
+    #[doc = example!(end)]
     pub fn manual(time: Timestamp) -> Self {
         let hands = Hands { now: Duration::ZERO, start: time };
         Self { manual: Some(Arc::new(Mutex::new(hands))), ..Self::system() }
     }
 
     /// Lets time pass. Background threads then do what has become due.
+    ///
+    #[doc = example!()]
+    /// let clock = Clock::manual(Timestamp::from_millis(0));
+    /// clock.advance(Duration::from_secs(86_400));
+    /// assert_eq!(clock.timestamp().to_string(), "1970-01-02T00:00:00.000Z");
+    #[doc = example!(end)]
     ///
     /// # Panics
     /// If this is the clock of the system.
@@ -74,6 +91,12 @@ impl Clock {
     /// Sets the time of day, as a user or a time server does.
     ///
     /// No time passes.
+    ///
+    #[doc = example!()]
+    /// let clock = Clock::manual(Timestamp::from_millis(9_000));
+    /// clock.set(Timestamp::from_millis(1_000));
+    /// assert_eq!((clock.timestamp().as_millis(), clock.now()), (1_000, Duration::ZERO));
+    #[doc = example!(end)]
     ///
     /// # Panics
     /// If this is the clock of the system.
@@ -88,11 +111,22 @@ impl Clock {
     /// The time since the clock was made.
     ///
     /// It never goes back, whatever happens to the time of day.
+    ///
+    #[doc = example!()]
+    /// let clock = Clock::manual(Timestamp::from_millis(9_000));
+    /// clock.advance(Duration::from_secs(5));
+    /// assert_eq!(clock.now(), Duration::from_secs(5));
+    #[doc = example!(end)]
     pub fn now(&self) -> Duration {
         self.manual.as_ref().map_or_else(|| self.start.elapsed(), |hands| hands.lock().now)
     }
 
     /// The time of day.
+    ///
+    #[doc = example!()]
+    /// let clock = Clock::manual(Timestamp::from_millis(9_000));
+    /// assert_eq!(clock.timestamp().as_millis(), 9_000);
+    #[doc = example!(end)]
     #[inline]
     pub fn timestamp(&self) -> Timestamp {
         self.manual.as_ref().map_or_else(time_of_day, |hands| shown_by(hands))
@@ -177,11 +211,20 @@ pub struct Timestamp(i64);
 
 impl Timestamp {
     /// The moment that is `millis` milliseconds after 1970-01-01 00:00 UTC.
+    ///
+    #[doc = example!()]
+    /// assert_eq!(Timestamp::from_millis(1_500).to_string(), "1970-01-01T00:00:01.500Z");
+    #[doc = example!(end)]
     pub const fn from_millis(millis: i64) -> Self {
         Self(millis)
     }
 
     /// Milliseconds since 1970-01-01 00:00 UTC.
+    ///
+    #[doc = example!()]
+    /// let time = Timestamp::from(std::time::UNIX_EPOCH + Duration::from_secs(2));
+    /// assert_eq!(time.as_millis(), 2_000);
+    #[doc = example!(end)]
     pub const fn as_millis(self) -> i64 {
         self.0
     }

@@ -28,6 +28,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// How much of a segment is shown.
+///
+#[doc = example!(segment)]
+/// let mut lines = Vec::new();
+/// dump(&segment, Detail::Records, &mut |part| lines.push(part.text))?;
+/// assert!(lines.iter().any(|line| line.ends_with("value=42")));
+#[doc = example!(end)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detail {
     /// The batches of the segment.
@@ -39,6 +45,12 @@ pub enum Detail {
 /// A part of a file.
 ///
 /// It is displayed as a line: `48 batch base_offset=0 records=2`.
+///
+#[doc = example!(segment)]
+/// let mut parts = Vec::new();
+/// dump(&segment, Detail::Batches, &mut |part| parts.push(part))?;
+/// assert!(parts[0].to_string().starts_with("0 header "));
+#[doc = example!(end)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Part {
@@ -61,6 +73,12 @@ impl fmt::Display for Part {
 /// The file is a segment, or the file `state` of a partition.
 ///
 /// Nothing is locked or changed. If a process writes to the file, the last part may be incomplete.
+///
+#[doc = example!(segment)]
+/// let mut is_damaged = false;
+/// dump(&segment, Detail::Batches, &mut |part| is_damaged |= part.is_damage)?;
+/// assert!(!is_damaged);
+#[doc = example!(end)]
 ///
 /// # Errors
 /// Damage is no error, but a part that is shown.

@@ -6,6 +6,13 @@ use std::io;
 use std::sync::Arc;
 
 /// The result of all calls that can fail.
+///
+#[doc = example!()]
+/// fn open_orders(broker: &Broker) -> annals::Result<Topic> {
+///     broker.ensure_topic("orders", TopicOptions::new())
+/// }
+/// assert_eq!(open_orders(&Broker::options().open_in_memory()?)?.name(), "orders");
+#[doc = example!(end)]
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The error of all calls that can fail.
@@ -13,6 +20,12 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// [`Error::kind`] says what the caller can do about it. The message says what happened and where.
 ///
 /// It is one word wide, and a clone is the same error.
+///
+#[doc = example!(broker)]
+/// let error = broker.topic("orders").unwrap_err();
+/// assert_eq!(error.kind(), ErrorKind::NotFound);
+/// assert_eq!(error.to_string(), "there is no topic orders");
+#[doc = example!(end)]
 #[derive(Clone, thiserror::Error)]
 #[error("{}", .0.message)]
 pub struct Error(Arc<Inner>);
@@ -23,6 +36,14 @@ struct Inner {
 }
 
 /// What the caller can do about an [`Error`].
+///
+#[doc = example!(broker)]
+/// let orders = match broker.topic("orders") {
+///     Err(error) if error.kind() == ErrorKind::NotFound => broker.create_topic("orders", TopicOptions::new())?,
+///     other => other?,
+/// };
+/// assert_eq!(orders.name(), "orders");
+#[doc = example!(end)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
@@ -81,16 +102,30 @@ pub enum ErrorKind {
 
 impl Error {
     /// Creates an error, for example in your own implementation of [`Directory`](crate::disk::Directory).
+    ///
+    #[doc = example!()]
+    /// let error = Error::new(ErrorKind::NoSpace, "the quota is used up");
+    /// assert_eq!(error.to_string(), "the quota is used up");
+    #[doc = example!(end)]
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self(Arc::new(Inner { kind, message: message.into() }))
     }
 
     /// The kind of the error, which says what the caller can do.
+    ///
+    #[doc = example!(broker)]
+    /// assert_eq!(broker.topic("no spaces").unwrap_err().kind(), ErrorKind::InvalidInput);
+    #[doc = example!(end)]
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
     }
 
     /// Puts a place in front of the message, for example a file name.
+    ///
+    #[doc = example!()]
+    /// let error = Error::new(ErrorKind::NotFound, "no such file").at("orders/topic");
+    /// assert_eq!(error.to_string(), "orders/topic: no such file");
+    #[doc = example!(end)]
     #[must_use]
     pub fn at(self, place: impl fmt::Display) -> Self {
         Self::new(self.0.kind, format!("{place}: {}", self.0.message))

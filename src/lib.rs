@@ -103,10 +103,12 @@
 //!     clock  wait  error
 //! ```
 
-#[macro_use]
-mod error;
+// First, because the examples of `error` use it.
 #[macro_use]
 mod macros;
+
+#[macro_use]
+mod error;
 
 mod broker;
 mod clock;

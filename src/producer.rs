@@ -52,6 +52,11 @@ impl Broker {
 }
 
 /// The options of a producer, from [`Broker::producer`].
+///
+#[doc = example!(topic)]
+/// let producer = broker.producer().linger(Duration::from_millis(5)).batch_bytes(64 << 10).build()?;
+/// assert_eq!(producer.send(&orders, Record::new("42"))?.wait()?.offset(), 0);
+#[doc = example!(end)]
 #[derive(Clone, Debug)]
 pub struct ProducerOptions {
     broker: Broker,
@@ -70,12 +75,27 @@ impl ProducerOptions {
         /// The default is zero: each record is a batch of its own.
         ///
         /// Larger batches take less time and less space. A thread that waits for a receipt ends the linger of its batch.
+        ///
+        #[doc = setter_example!(topic)]
+        /// let producer = broker.producer().linger(Duration::from_secs(1)).build()?;
+        /// let receipt = producer.send(&orders, Record::new("42"))?;
+        /// assert_eq!(orders.partition(0)?.log_end_offset(), 0);
+        /// receipt.wait()?;
+        /// assert_eq!(orders.partition(0)?.log_end_offset(), 1);
+        #[doc = example!(end)]
         #[doc(alias = "linger.ms")]
         linger: Duration => linger;
 
         /// The size in bytes at which a batch stops lingering.
         ///
         /// The default is 16 KiB.
+        ///
+        #[doc = setter_example!(topic)]
+        /// let producer = broker.producer().linger(Duration::from_secs(60)).batch_bytes(1000).build()?;
+        /// producer.send(&orders, Record::new(&[0; 600]))?;
+        /// producer.send(&orders, Record::new(&[0; 600]))?; // the batch is full
+        /// assert_eq!(orders.partition(0)?.log_end_offset(), 2);
+        #[doc = example!(end)]
         #[doc(alias = "batch.size")]
         batch_bytes: usize => batch_bytes;
 
@@ -84,29 +104,55 @@ impl ProducerOptions {
         /// The default is 32 MiB.
         ///
         /// If the producer sends to so many partitions that their batches could exceed this, the batches get smaller.
+        ///
+        #[doc = setter_example!(broker)]
+        /// // A device with little memory sends to many partitions.
+        /// let producer = broker.producer().linger(Duration::from_millis(5)).buffer_bytes(1 << 20).build()?;
+        #[doc = example!(end)]
         #[doc(alias = "buffer.memory")]
         buffer_bytes: usize => buffer_bytes;
 
         /// How long a send may wait if the disk is far behind.
         ///
         /// The default is a minute.
+        ///
+        #[doc = setter_example!(broker)]
+        /// // A web server prefers the error `BufferFull` to a request that hangs.
+        /// let producer = broker.producer().block_max(Duration::from_millis(200)).build()?;
+        #[doc = example!(end)]
         #[doc(alias = "max.block.ms")]
         block_max: Duration => block_max;
 
         /// The level that receipts and [`flush`](Producer::flush) wait for.
         ///
         /// The default is the level of the [topic](crate::TopicOptions::durability).
+        ///
+        #[doc = setter_example!(topic)]
+        /// let producer = broker.producer().durability(Durability::Written).build()?;
+        /// producer.send(&orders, Record::new("42"))?.wait()?; // does not wait for the disk
+        /// assert_eq!(orders.partition(0)?.durable_offset(), 0);
+        #[doc = example!(end)]
         #[doc(alias = "acks")]
         durability: Durability => durability;
 
         /// How the producer chooses the partition of a record.
         ///
         /// The default is [`Partitioner::Murmur2`], as in Kafka's clients.
+        ///
+        #[doc = setter_example!(broker)]
+        /// // Keys have to go to the same partitions as in a program that uses librdkafka.
+        /// let producer = broker.producer().partitioner(Partitioner::Crc32).build()?;
+        #[doc = example!(end)]
         #[doc(alias = "partitioner.class")]
         partitioner: Partitioner => partitioner;
     }
 
     /// Creates the producer.
+    ///
+    #[doc = example!(broker)]
+    /// let producer = broker.producer().build()?;
+    /// assert_eq!(broker.producer().batch_bytes(0).build().unwrap_err().kind(), ErrorKind::InvalidInput);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// `InvalidInput` if `batch_bytes` is zero or larger than `buffer_bytes`, `Closed` if the broker was closed, `Io` if the background thread
@@ -128,6 +174,13 @@ impl ProducerOptions {
 type PartitionRule = dyn Fn(&Topic, &Record<'_>) -> Option<u32> + Send + Sync;
 
 /// How a producer chooses the partition of a record.
+///
+#[doc = example!(broker)]
+/// let orders = broker.create_topic("orders", TopicOptions::new().partitions(10))?;
+/// let producer = broker.producer().partitioner(Partitioner::Crc32).build()?;
+/// let stored = producer.send(&orders, Record::new("42").key("123456789"))?.wait()?;
+/// assert_eq!(stored.partition(), 0xcbf4_3926 % 10); // the CRC-32 of the key
+#[doc = example!(end)]
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub enum Partitioner {
@@ -190,6 +243,13 @@ impl fmt::Debug for Partitioner {
 }
 
 /// Where a record is sent: `&topic`, or `(&topic, partition)`.
+///
+#[doc = example!(broker)]
+/// let orders = broker.create_topic("orders", TopicOptions::new().partitions(3))?;
+/// let producer = broker.producer().build()?;
+/// producer.send(&orders, Record::new("42"))?; // the partitioner chooses
+/// assert_eq!(producer.send((&orders, 2), Record::new("43"))?.wait()?.partition(), 2);
+#[doc = example!(end)]
 #[derive(Clone, Copy, Debug)]
 pub struct Target<'a>(&'a Topic, Option<u32>);
 
@@ -209,6 +269,13 @@ impl<'a> From<(&'a Topic, u32)> for Target<'a> {
 ///
 /// The records of one producer for one partition are stored in the order in which they were sent. Dropping a producer writes its lingering
 /// records, but cannot report errors. [`Producer::close`] does both.
+///
+#[doc = example!(topic)]
+/// let producer = broker.producer().build()?;
+/// let first = producer.send(&orders, Record::new("placed").key("alice"))?;
+/// let second = producer.send(&orders, Record::new("paid").key("alice"))?;
+/// assert!(first.wait()?.offset() < second.wait()?.offset());
+#[doc = example!(end)]
 #[derive(Clone)]
 pub struct Producer {
     inner: Arc<Inner>,
@@ -246,15 +313,13 @@ impl Producer {
     /// follows when there is room, or the receipt and the next `flush` return an error. The receipt says when the record survives a power cut,
     /// and in a cluster, when it is stored at all.
     ///
-    /// ```
-    /// # use annals::{BrokerOptions, Record, TopicOptions};
-    /// # let broker = BrokerOptions::new().open_in_memory()?;
-    /// # let orders = broker.create_topic("orders", TopicOptions::new().partitions(3))?;
-    /// # let producer = broker.producer().build()?;
-    /// let stored = producer.send(&orders, Record::new("42").key("alice"))?.wait()?;
-    /// producer.send((&orders, stored.partition()), Record::new("43"))?;
-    /// # Ok::<(), annals::Error>(())
-    /// ```
+    #[doc = example!(broker)]
+    /// let orders = broker.create_topic("orders", TopicOptions::new().partitions(3))?;
+    /// let producer = broker.producer().build()?;
+    /// let first = producer.send(&orders, Record::new("42").key("alice"))?.wait()?;
+    /// let second = producer.send((&orders, first.partition()), Record::new("43"))?.wait()?;
+    /// assert_eq!(second.offset(), first.next_offset());
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// The record was not sent:
@@ -292,6 +357,13 @@ impl Producer {
     ///
     /// The receipt is done when all these records have reached the producer's [`durability`](ProducerOptions::durability).
     ///
+    #[doc = example!(topic)]
+    /// let producer = broker.producer().linger(Duration::from_secs(1)).build()?;
+    /// producer.send(&orders, Record::new("42"))?;
+    /// producer.flush().wait()?;
+    /// assert_eq!(orders.partition(0)?.durable_offset(), 1);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// By the receipt:
     /// - `Closed`: the broker was closed.
@@ -327,6 +399,13 @@ impl Producer {
     }
 
     /// Flushes the producer, waits for the result, and drops this handle.
+    ///
+    #[doc = example!(topic)]
+    /// let producer = broker.producer().linger(Duration::from_secs(1)).build()?;
+    /// producer.send(&orders, Record::new("42"))?;
+    /// producer.close()?;
+    /// assert_eq!(orders.partition(0)?.durable_offset(), 1);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As by the receipt of [`flush`](Self::flush).

@@ -13,6 +13,13 @@ use std::time::Duration;
 /// The failures that a stored record survives.
 ///
 /// It is the level that an append or a producer waits for, and the level up to which a reader sees records.
+///
+#[doc = example!(log)]
+/// log.append_with(Durability::Written, [Record::new("fast")]).wait()?;
+/// assert_eq!(log.durable_offset(), 0);
+/// log.append_with(Durability::Durable, [Record::new("safe")]).wait()?;
+/// assert_eq!(log.durable_offset(), 2);
+#[doc = example!(end)]
 #[doc(alias = "acks")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Durability {
@@ -27,6 +34,11 @@ pub enum Durability {
 }
 
 /// The partition and the offsets at which records were stored.
+///
+#[doc = example!(log)]
+/// let stored = log.append([Record::new("a"), Record::new("b")]).wait()?;
+/// assert_eq!(stored.offset()..stored.next_offset(), 0..2);
+#[doc = example!(end)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stored {
     pub(crate) partition: u32,
@@ -36,16 +48,29 @@ pub struct Stored {
 
 impl Stored {
     /// The number of the partition in its topic.
+    ///
+    #[doc = example!(topic)]
+    /// let stored = broker.producer().build()?.send(&orders, Record::new("42").key("alice"))?.wait()?;
+    /// assert_eq!(stored.partition(), orders.partition_for_key(b"alice"));
+    #[doc = example!(end)]
     pub fn partition(&self) -> u32 {
         self.partition
     }
 
     /// The offset of the first record.
+    ///
+    #[doc = example!(abc)]
+    /// assert_eq!(log.append([Record::new("d"), Record::new("e")]).wait()?.offset(), 3);
+    #[doc = example!(end)]
     pub fn offset(&self) -> u64 {
         self.offset
     }
 
     /// The offset after the last record.
+    ///
+    #[doc = example!(abc)]
+    /// assert_eq!(log.append([Record::new("d"), Record::new("e")]).wait()?.next_offset(), 5);
+    #[doc = example!(end)]
     pub fn next_offset(&self) -> u64 {
         self.next_offset
     }
@@ -168,6 +193,13 @@ impl<T> Receipt<T> {
 impl<T: Clone> Receipt<T> {
     /// Blocks until the work is done.
     ///
+    #[doc = example!(log)]
+    /// let receipt = log.append([Record::new("42")]);
+    /// assert_eq!(log.durable_offset(), 0);
+    /// receipt.wait()?;
+    /// assert_eq!(log.durable_offset(), 1);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// The error of the call that returned this receipt, for example [`Partition::append`](crate::Partition::append). After `Io` or
     /// `OutcomeUnknown`, the records may be stored or not.
@@ -183,6 +215,14 @@ impl<T: Clone> Receipt<T> {
     ///
     /// `None` means that the work goes on: it is not known yet whether the records are stored. With a time-out of zero, this does not block. It
     /// ends the linger all the same.
+    ///
+    #[doc = example!(log)]
+    /// let receipt = log.append([Record::new("42")]);
+    /// while receipt.wait_timeout(Duration::from_secs(1))?.is_none() {
+    ///     eprintln!("the disk is slow");
+    /// }
+    /// assert_eq!(log.durable_offset(), 1);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As for [`wait`](Self::wait).

@@ -86,6 +86,12 @@ impl fmt::Display for Name {
 }
 
 /// A place in a log whose bytes are damaged or missing.
+///
+#[doc = example!(abc)]
+/// disk.flip_bit("/tail-1", 100, 0)?; // the simulated disk of `log`
+/// let damage = &log.verify()?[0];
+/// assert_eq!((&*damage.file, damage.offset), ("tail-1", 0));
+#[doc = example!(end)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Damage {

@@ -54,6 +54,10 @@ struct Part {
 impl Table {
     /// Reads the whole topic into a new table.
     ///
+    #[doc = example!(table)]
+    /// assert_eq!(Table::open(&prices)?.latest("apple"), Some(&b"42"[..]));
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// As for [`Table::update`].
     pub fn open(topic: &Topic) -> Result<Self> {
@@ -67,6 +71,13 @@ impl Table {
     /// The table then has every record that a receipt has confirmed.
     ///
     /// If the table was not updated for so long that it has missed tombstones, it is read again from the start of the topic.
+    ///
+    #[doc = example!(table)]
+    /// let mut table = Table::open(&prices)?;
+    /// prices.partition(0)?.append([Record::new("45").key("apple")]).wait()?;
+    /// table.update()?;
+    /// assert_eq!(table.latest("apple"), Some(&b"45"[..]));
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As for [`Topic::partition`] and [`Partition::read`]. The next call goes on where this one has stopped.
@@ -88,6 +99,11 @@ impl Table {
     }
 
     /// The last value of a key. `None` if the key is unknown or deleted.
+    ///
+    #[doc = example!(table)]
+    /// let table = Table::open(&prices)?;
+    /// assert_eq!((table.latest("apple"), table.latest("pear")), (Some(&b"42"[..]), None));
+    #[doc = example!(end)]
     pub fn latest(&self, key: &(impl AsRef<[u8]> + ?Sized)) -> Option<&[u8]> {
         let key = key.as_ref();
         // If the producer has another partitioner, the key is elsewhere.
@@ -97,16 +113,29 @@ impl Table {
     }
 
     /// All keys with their last values, in no order.
+    ///
+    #[doc = example!(table)]
+    /// assert!(Table::open(&prices)?.iter().eq([(&b"apple"[..], &b"42"[..])]));
+    #[doc = example!(end)]
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.partitions.iter().flat_map(|part| part.values.iter().map(|(key, (_, value))| (&**key, &**value)))
     }
 
     /// The number of keys that have a value.
+    ///
+    #[doc = example!(table)]
+    /// assert_eq!(Table::open(&prices)?.len(), 1);
+    #[doc = example!(end)]
     pub fn len(&self) -> usize {
         self.partitions.iter().map(|part| part.values.len()).sum()
     }
 
     /// Whether no key has a value.
+    ///
+    #[doc = example!(table)]
+    /// prices.partition(0)?.append([Record::tombstone().key("apple")]).wait()?;
+    /// assert!(Table::open(&prices)?.is_empty());
+    #[doc = example!(end)]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

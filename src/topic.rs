@@ -34,6 +34,11 @@ const VERSION: u32 = 1;
 
 impl TopicOptions {
     /// The default options: one partition, records kept for ever, and durable appends.
+    ///
+    #[doc = example!()]
+    /// let options = TopicOptions::new();
+    /// assert_eq!((options.partitions, options.retention), (1, Retention::Forever));
+    #[doc = example!(end)]
     pub fn new() -> Self {
         Self::default()
     }
@@ -45,12 +50,24 @@ impl TopicOptions {
         ///
         /// Records with the same key go to the same partition, and keep their order. A group can have as many working members as there are
         /// partitions. More can be added later, but none can be taken away.
+        ///
+        #[doc = setter_example!(broker)]
+        /// let orders = broker.create_topic("orders", TopicOptions::new().partitions(3))?;
+        /// assert_eq!(orders.partition_count(), 3);
+        #[doc = example!(end)]
         #[doc(alias = "num.partitions")]
         partitions: u32 => partitions;
 
         /// The size in bytes at which a partition begins a new file.
         ///
         /// The default is 64 MiB. The size must be between 4 KiB and 1 GiB.
+        ///
+        #[doc = setter_example!(broker)]
+        /// let log = broker.create_topic("photos", TopicOptions::new().segment_bytes_max(4096))?.partition(0)?;
+        /// log.append([Record::new(&[0; 3000])]).wait()?;
+        /// log.append([Record::new(&[0; 3000])]).wait()?;
+        /// assert_eq!(log.stats()?.segment_count, 2);
+        #[doc = example!(end)]
         #[doc(alias = "segment.bytes")]
         segment_bytes_max: u64 => segment_bytes_max;
 
@@ -59,18 +76,34 @@ impl TopicOptions {
         /// The default is 7 days. The age must be at least a second.
         ///
         /// Only complete files are deleted, so records may stay this much longer than their retention says.
+        ///
+        #[doc = setter_example!()]
+        /// // Records have to be gone after 30 days: 29 days of retention, and one day for the file.
+        /// let day = Duration::from_secs(86_400);
+        /// let options = TopicOptions::new().retention(Retention::Age(29 * day)).segment_age_max(day);
+        #[doc = example!(end)]
         #[doc(alias = "segment.ms")]
         segment_age_max: Duration => segment_age_max;
 
         /// The size in bytes of the largest batch, as it is stored.
         ///
         /// The default is 1 MiB. The size must be between 1 KiB and 64 MiB.
+        ///
+        #[doc = setter_example!(broker)]
+        /// let log = broker.create_topic("notes", TopicOptions::new().batch_bytes_max(1024))?.partition(0)?;
+        /// assert_eq!(log.append([Record::new(&[0; 2000])]).wait().unwrap_err().kind(), ErrorKind::TooLarge);
+        #[doc = example!(end)]
         #[doc(alias = "max.message.bytes")]
         batch_bytes_max: u32 => batch_bytes_max;
 
         /// How long records are kept.
         ///
         /// The default is for ever.
+        ///
+        #[doc = setter_example!()]
+        /// // Each partition keeps its last gigabyte.
+        /// let options = TopicOptions::new().retention(Retention::Bytes(1 << 30));
+        #[doc = example!(end)]
         #[doc(alias = "retention.ms")]
         #[doc(alias = "retention.bytes")]
         retention: Retention => retention;
@@ -78,18 +111,34 @@ impl TopicOptions {
         /// Whether only the last record of each key is kept.
         ///
         /// The default is that all records stay.
+        ///
+        #[doc = setter_example!()]
+        /// // Only the last price of each product matters. Readers have a day to see that a product was deleted.
+        /// let options = TopicOptions::new().compaction(Compaction::ByKey(Duration::from_secs(86_400)));
+        #[doc = example!(end)]
         #[doc(alias = "cleanup.policy")]
         compaction: Compaction => compaction;
 
         /// Which timestamps records get.
         ///
         /// The default is [`TimestampSource::Producer`].
+        ///
+        #[doc = setter_example!()]
+        /// // The records come from devices whose clocks may be wrong.
+        /// let options = TopicOptions::new().timestamps(TimestampSource::Append);
+        #[doc = example!(end)]
         #[doc(alias = "message.timestamp.type")]
         timestamps: TimestampSource => timestamps;
 
         /// The level that receipts wait for, unless a producer sets its own.
         ///
         /// The default is [`Durability::Durable`].
+        ///
+        #[doc = setter_example!(broker)]
+        /// let log = broker.create_topic("clicks", TopicOptions::new().durability(Durability::Written))?.partition(0)?;
+        /// log.append([Record::new("home")]).wait()?; // does not wait for the disk
+        /// assert_eq!((log.log_end_offset(), log.durable_offset()), (1, 0));
+        #[doc = example!(end)]
         #[doc(alias = "acks")]
         durability: Durability => durability;
 
@@ -98,6 +147,13 @@ impl TopicOptions {
         /// The default is [`Durability::Durable`]: a record that was returned is never lost.
         ///
         /// Consumers have a [`read_level`](crate::ConsumerOptions::read_level) of their own.
+        ///
+        #[doc = setter_example!(broker)]
+        /// let log = broker.create_topic("clicks", TopicOptions::new().read_level(Durability::Written))?.partition(0)?;
+        /// log.append_with(Durability::Written, [Record::new("home")]).wait()?;
+        /// assert_eq!(log.read(0).next().unwrap()?.len(), 1);
+        /// assert_eq!(log.durable_offset(), 0); // reading has not caused a sync
+        #[doc = example!(end)]
         read_level: Durability => read_level;
     }
 
@@ -266,16 +322,30 @@ impl Topic {
     }
 
     /// The name of the topic.
+    ///
+    #[doc = example!(broker)]
+    /// assert_eq!(broker.create_topic("orders", TopicOptions::new())?.name(), "orders");
+    #[doc = example!(end)]
     pub fn name(&self) -> &str {
         &self.inner.name
     }
 
     /// A unique number. A later topic with the same name gets another one.
+    ///
+    #[doc = example!(topic)]
+    /// broker.delete_topic("orders")?;
+    /// assert_ne!(broker.create_topic("orders", TopicOptions::new())?.id(), orders.id());
+    #[doc = example!(end)]
     pub fn id(&self) -> u128 {
         self.inner.id
     }
 
     /// The settings of the topic. [`Broker::alter_topic`](crate::Broker::alter_topic) changes them.
+    ///
+    #[doc = example!(topic)]
+    /// broker.alter_topic("orders", |options| options.retention(Retention::Bytes(1 << 30)))?;
+    /// assert_eq!(orders.options().retention, Retention::Bytes(1 << 30));
+    #[doc = example!(end)]
     pub fn options(&self) -> TopicOptions {
         *self.inner.options.lock()
     }
@@ -283,6 +353,10 @@ impl Topic {
     /// The number of partitions. They are numbered from 0.
     ///
     /// If another process writes, ask [`Broker::topic`](crate::Broker::topic) again to see new partitions.
+    ///
+    #[doc = example!(broker)]
+    /// assert_eq!(broker.create_topic("orders", TopicOptions::new().partitions(3))?.partition_count(), 3);
+    #[doc = example!(end)]
     #[inline]
     pub fn partition_count(&self) -> u32 {
         self.inner.partition_count.load(Ordering::Acquire)
@@ -291,6 +365,12 @@ impl Topic {
     /// The partition that the default partitioner chooses for this key.
     ///
     /// It is the same one that Kafka's clients choose. It may be another one after partitions were added.
+    ///
+    #[doc = example!(broker)]
+    /// let orders = broker.create_topic("orders", TopicOptions::new().partitions(8))?;
+    /// let stored = broker.producer().build()?.send(&orders, Record::new("42").key("alice"))?.wait()?;
+    /// assert_eq!(orders.partition_for_key(b"alice"), stored.partition());
+    #[doc = example!(end)]
     pub fn partition_for_key(&self, key: &[u8]) -> u32 {
         murmur2_partition(key, self.partition_count())
     }
@@ -300,6 +380,11 @@ impl Topic {
     /// The first call recovers it, which may take some time after a crash.
     ///
     /// If only other brokers of a cluster have its records, the first call also copies these.
+    ///
+    #[doc = example!(orders)]
+    /// assert_eq!(orders.partition(0)?.log_end_offset(), 3);
+    /// assert_eq!(orders.partition(1).unwrap_err().kind(), ErrorKind::NotFound);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// - `NotFound`: the topic has no such partition, or was deleted.

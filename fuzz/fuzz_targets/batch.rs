@@ -8,6 +8,12 @@ use libfuzzer_sys::fuzz_target;
 use record::{Batch, BatchRef, FRAME_LEN, Header, Record, RecordRef, Records, Timestamp, TimestampSource};
 use std::sync::Arc;
 
+// The comments of the next module use them.
+#[macro_use]
+#[path = "../../src/macros.rs"]
+#[allow(unused_macros)]
+mod macros;
+
 // The module itself, because the library shows only a part of it.
 #[path = "../../src/record/mod.rs"]
 #[allow(dead_code, unreachable_pub, unused_imports)]

@@ -60,6 +60,13 @@ const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
 ///
 /// Every broker has a number and an address, and knows the addresses of some others. Opening a broker returns when the cluster works and this
 /// broker has the copies that were given to it, so the first brokers have to be opened at the same time.
+///
+#[doc = example!(network)]
+/// // Without `peers`, a broker begins a cluster of its own. `MemoryNetwork` has an example with three brokers.
+/// let cluster = Cluster::new(1, "one", network.transport("one"));
+/// let broker = Broker::options().cluster(cluster.clone()).open_in_memory()?;
+/// assert_eq!(cluster.describe()?.brokers.len(), 1);
+#[doc = example!(end)]
 #[derive(Clone, Debug)]
 pub struct Cluster {
     options: NodeOptions,
@@ -74,6 +81,11 @@ pub struct Cluster {
 type NodeCell = Arc<OnceLock<Weak<Node>>>;
 
 /// The brokers and shards of a cluster, from [`Cluster::describe`].
+///
+#[doc = example!(cluster)]
+/// let description = cluster.describe()?;
+/// assert_eq!((description.brokers.len(), description.shards.len()), (1, 3));
+#[doc = example!(end)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterDescription {
@@ -84,6 +96,11 @@ pub struct ClusterDescription {
 }
 
 /// A shard: some partitions that have their copies on the same brokers.
+///
+#[doc = example!(cluster)]
+/// let shard = cluster.describe()?.shards.remove(0);
+/// assert_eq!((shard.number, shard.brokers), (1, vec![1]));
+#[doc = example!(end)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ShardDescription {
@@ -102,6 +119,11 @@ pub struct ShardDescription {
 }
 
 /// A broker of a cluster.
+///
+#[doc = example!(cluster)]
+/// let first = cluster.describe()?.brokers.remove(0);
+/// assert_eq!((first.number, &*first.address, first.has_vote), (1, "one", true));
+#[doc = example!(end)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BrokerDescription {
@@ -121,6 +143,10 @@ pub struct BrokerDescription {
 
 impl ClusterDescription {
     /// The broker that decides about topics and groups. `None` during an election.
+    ///
+    #[doc = example!(cluster)]
+    /// assert_eq!(cluster.describe()?.leader().map(|leader| leader.number), Some(1));
+    #[doc = example!(end)]
     pub fn leader(&self) -> Option<&BrokerDescription> {
         self.brokers.iter().find(|broker| broker.is_leader)
     }
@@ -130,6 +156,12 @@ impl Cluster {
     /// A cluster whose brokers reach each other by `transport`.
     ///
     /// `number` and `address` are those of this broker.
+    ///
+    #[doc = example!(network)]
+    /// let cluster = Cluster::new(7, "seven", network.transport("seven"));
+    /// let broker = Broker::options().cluster(cluster.clone()).open_in_memory()?;
+    /// assert_eq!(cluster.describe()?.brokers[0].number, 7);
+    #[doc = example!(end)]
     pub fn new(number: u32, address: impl Into<String>, transport: impl Transport) -> Self {
         let member = Member { number, address: address.into() };
         let options = NodeOptions {
@@ -149,6 +181,11 @@ impl Cluster {
     ///
     /// The connections are not encrypted, and everybody who reaches the port can read and change all records. So they belong into a network
     /// of their own.
+    ///
+    #[doc = example!(address)]
+    /// let broker = Broker::options().cluster(Cluster::tcp(1, &address)).open_in_memory()?;
+    /// assert!(std::net::TcpStream::connect(&address).is_ok());
+    #[doc = example!(end)]
     pub fn tcp(number: u32, address: impl Into<String>) -> Self {
         let address = address.into();
         Self::new(number, address.clone(), tcp::Tcp::new(address, None))
@@ -159,6 +196,11 @@ impl Cluster {
     /// The brokers accept only connections that have a certificate.
     ///
     /// The certificate of a broker has to name the host of its address.
+    ///
+    #[doc = example!(certificates)]
+    /// let tls = Tls::from_pem(authority_pem, certificate_pem, key_pem)?;
+    /// let cluster = Cluster::tls(1, "10.0.0.1:7400", tls).peers(["10.0.0.2:7400", "10.0.0.3:7400"]);
+    #[doc = example!(end)]
     pub fn tls(number: u32, address: impl Into<String>, tls: Tls) -> Self {
         let address = address.into();
         Self::new(number, address.clone(), tcp::Tcp::new(address, Some(tls)))
@@ -170,6 +212,12 @@ impl Cluster {
     ///
     /// A new broker asks all of them. If one is in a cluster, the new broker joins that. Only if all answer, and none is in a cluster, they
     /// begin one. So the first start needs the complete list, and later a single address is enough.
+    ///
+    #[doc = example!(network)]
+    /// // Each of the three machines has the same list, and its own number.
+    /// let addresses = ["10.0.0.1:7400", "10.0.0.2:7400", "10.0.0.3:7400"];
+    /// let cluster = Cluster::tcp(1, addresses[0]).peers(addresses);
+    #[doc = example!(end)]
     #[must_use]
     pub fn peers<A: Into<String>>(mut self, addresses: impl IntoIterator<Item = A>) -> Self {
         self.options.peers.extend(addresses.into_iter().map(Into::into));
@@ -179,6 +227,12 @@ impl Cluster {
     /// How long opening the broker may wait for other brokers and their records.
     ///
     /// The default is a minute. Then opening fails with `Unavailable`, and has to be tried again with a new `Cluster`.
+    ///
+    #[doc = example!(network)]
+    /// let cluster = Cluster::new(1, "one", network.transport("one")).peers(["absent"]);
+    /// let opened = Broker::options().cluster(cluster.open_timeout(Duration::from_millis(1))).open_in_memory();
+    /// assert_eq!(opened.unwrap_err().kind(), ErrorKind::Unavailable);
+    #[doc = example!(end)]
     #[must_use]
     pub fn open_timeout(mut self, timeout: Duration) -> Self {
         self.open_timeout = timeout;
@@ -186,6 +240,10 @@ impl Cluster {
     }
 
     /// The brokers and shards of the cluster, as far as this broker knows.
+    ///
+    #[doc = example!(cluster)]
+    /// assert_eq!(cluster.describe()?.brokers[0].address, "one");
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// `Closed` if the broker is not open.
@@ -199,6 +257,13 @@ impl Cluster {
     /// To replace a broker, this is not needed: open another one with the same number.
     ///
     /// The broker that is removed cannot return with its directory. A broker can remove itself, and has to be closed then.
+    ///
+    #[doc = example!(cluster)]
+    /// let second = Cluster::new(2, "two", network.transport("two")).peers(["one"]);
+    /// let second = Broker::options().cluster(second).open_in_memory()?;
+    /// cluster.remove(2)?;
+    /// assert_eq!(cluster.describe()?.brokers.len(), 1);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// - `NotFound`: there is no broker with this number.
@@ -217,6 +282,13 @@ impl Cluster {
     /// The old copy stays until the new one has all records.
     ///
     /// The cluster spreads the copies by itself. It takes this back if another broker then has two copies less than the new one.
+    ///
+    /// ```no_run
+    /// # let cluster = annals::cluster::Cluster::tcp(1, "10.0.0.1:7400");
+    /// // Broker 4 takes over the copy of shard 1 from broker 2.
+    /// cluster.move_copy(1, 2, 4)?;
+    /// # Ok::<(), annals::Error>(())
+    /// ```
     ///
     /// # Errors
     /// - `NotFound`: there is no such shard.
@@ -245,6 +317,12 @@ impl BrokerOptions {
     /// Makes the broker one of several that keep the same records.
     ///
     /// A broker that has worked alone until now can found a cluster. Its topics are copied to the others.
+    ///
+    #[doc = example!(network)]
+    /// let broker = Broker::options().cluster(Cluster::new(1, "one", network.transport("one"))).open_in_memory()?;
+    /// let orders = broker.create_topic("orders", TopicOptions::new())?;
+    /// assert_eq!(orders.partition(0)?.append([Record::new("42")]).wait()?.offset(), 0);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// Opening the broker then also fails with:
@@ -397,13 +475,10 @@ fn until_removed(act: impl Fn() -> Result<()>) -> Result<()> {
 ///
 /// The command line tool uses it.
 ///
-/// ```no_run
-/// let remote = annals::cluster::Remote::connect("10.0.0.1:7400", None)?;
-/// for broker in remote.describe()?.brokers {
-///     println!("{} {}", broker.number, broker.address);
-/// }
-/// # Ok::<(), annals::Error>(())
-/// ```
+#[doc = example!(remote)]
+/// let remote = Remote::connect(&address, None)?;
+/// assert_eq!(remote.describe()?.brokers[0].address, address);
+#[doc = example!(end)]
 #[derive(Debug)]
 pub struct Remote {
     address: String,
@@ -416,6 +491,10 @@ impl Remote {
     ///
     /// The broker has to reach this computer, too. If the brokers have certificates, this program needs one for the address of this
     /// computer.
+    ///
+    #[doc = example!(remote)]
+    /// assert!(Remote::connect(&address, None).is_ok());
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// `Io` if there is no broker at this address.
@@ -435,6 +514,10 @@ impl Remote {
 
     /// The brokers and shards of the cluster.
     ///
+    #[doc = example!(remote)]
+    /// assert_eq!(Remote::connect(&address, None)?.describe()?.brokers[0].number, 1);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// `Unavailable` if the broker does not answer.
     pub fn describe(&self) -> Result<ClusterDescription> {
@@ -443,6 +526,12 @@ impl Remote {
 
     /// Moves the copy of a shard, as [`Cluster::move_copy`] does.
     ///
+    /// ```no_run
+    /// // Broker 4 takes over the copy of shard 1 from broker 2.
+    /// annals::cluster::Remote::connect("10.0.0.1:7400", None)?.move_copy(1, 2, 4)?;
+    /// # Ok::<(), annals::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// As for [`Cluster::move_copy`].
     pub fn move_copy(&self, shard: u32, from: u32, to: u32) -> Result<()> {
@@ -450,6 +539,12 @@ impl Remote {
     }
 
     /// Removes a broker from the cluster, as [`Cluster::remove`] does.
+    ///
+    /// ```no_run
+    /// // The machine of broker 4 will not come back.
+    /// annals::cluster::Remote::connect("10.0.0.1:7400", None)?.remove(4)?;
+    /// # Ok::<(), annals::Error>(())
+    /// ```
     ///
     /// # Errors
     /// As for [`Cluster::remove`].

@@ -18,6 +18,12 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 ///
 /// The brokers use TLS 1.3. Each broker has a certificate for its address. All certificates are signed by the same authority, which is
 /// there for this cluster alone: whoever has a certificate from it can read and change all records.
+///
+#[doc = example!(certificates, address)]
+/// let tls = Tls::from_pem(authority_pem, certificate_pem, key_pem)?;
+/// let broker = Broker::options().cluster(Cluster::tls(1, &address, tls.clone())).open_in_memory()?;
+/// assert_eq!(Remote::connect(&address, Some(tls))?.describe()?.brokers.len(), 1);
+#[doc = example!(end)]
 #[derive(Clone)]
 pub struct Tls {
     acceptor: TlsAcceptor,
@@ -32,6 +38,12 @@ impl Tls {
     /// Reads the authority's certificate, this broker's certificate, and its private key.
     ///
     /// All three are texts in the PEM format.
+    ///
+    #[doc = example!(certificates)]
+    /// assert!(Tls::from_pem(&authority_pem, &certificate_pem, &key_pem).is_ok());
+    /// let wrong_pair = Tls::from_pem(&authority_pem, &authority_pem, &key_pem);
+    /// assert_eq!(wrong_pair.unwrap_err().kind(), ErrorKind::InvalidInput);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// `InvalidInput` if one of them cannot be read, or if certificate and key do not belong together.

@@ -9,6 +9,16 @@ use std::sync::Arc;
 /// The kind of traffic that a frame belongs to.
 ///
 /// Frames of one lane should not wait for those of another.
+///
+#[doc = example!(network)]
+/// // A transport with a connection for each lane: a large copy cannot delay an election.
+/// let port = |lane| match lane {
+///     Lane::Control => 7400,
+///     Lane::Records => 7401,
+///     Lane::Copies => 7402,
+/// };
+/// assert_ne!(port(Lane::Control), port(Lane::Copies));
+#[doc = example!(end)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Lane {
     /// Short frames that must arrive in time.
@@ -28,6 +38,29 @@ pub(crate) const FRAME_LEN_MAX: u32 = 128 << 20;
 ///
 /// A frame can be lost, be late, come twice, or overtake others: the brokers repeat what needs it. It must not be changed on its way.
 /// A frame has up to 128 MiB.
+///
+#[doc = example!(network)]
+/// /// Loses all frames to one address, to test a broken link.
+/// #[derive(Debug)]
+/// struct Broken<T>(T, &'static str);
+///
+/// impl<T: Transport> Transport for Broken<T> {
+///     fn start(&self, inbox: Inbox) -> Result<()> {
+///         self.0.start(inbox)
+///     }
+///     fn send(&self, to: &str, lane: Lane, frame: Vec<u8>) {
+///         if to != self.1 {
+///             self.0.send(to, lane, frame);
+///         }
+///     }
+///     fn close(&self) {
+///         self.0.close();
+///     }
+/// }
+///
+/// let cluster = Cluster::new(1, "one", Broken(network.transport("one"), "three"));
+/// let broker = Broker::options().cluster(cluster).open_in_memory()?;
+#[doc = example!(end)]
 pub trait Transport: fmt::Debug + Send + Sync + 'static {
     /// Begins to deliver frames to `inbox`. Called once, when the broker is opened.
     ///
@@ -54,6 +87,30 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
 type Deliver = dyn Fn(&str, Vec<u8>) + Send + Sync;
 
 /// Where a [`Transport`] delivers frames. Clones are the same inbox.
+///
+#[doc = example!(network)]
+/// /// A transport whose broker can reach only itself.
+/// #[derive(Debug, Default)]
+/// struct Loopback(std::sync::Mutex<Option<Inbox>>);
+///
+/// impl Transport for Loopback {
+///     fn start(&self, inbox: Inbox) -> Result<()> {
+///         *self.0.lock().unwrap() = Some(inbox);
+///         Ok(())
+///     }
+///     fn send(&self, to: &str, _: Lane, frame: Vec<u8>) {
+///         if let (Some(inbox), "one") = (&*self.0.lock().unwrap(), to) {
+///             inbox.deliver("one", frame);
+///         }
+///     }
+///     fn close(&self) {
+///         *self.0.lock().unwrap() = None;
+///     }
+/// }
+///
+/// let broker = Broker::options().cluster(Cluster::new(1, "one", Loopback::default())).open_in_memory()?;
+/// assert_eq!(broker.create_topic("orders", TopicOptions::new())?.name(), "orders");
+#[doc = example!(end)]
 #[derive(Clone)]
 pub struct Inbox(Arc<Deliver>);
 
@@ -66,6 +123,15 @@ impl Inbox {
     ///
     /// `from` is the address at which the sender can be reached. This never blocks, and any thread may call it. The example of [`Inbox`]
     /// has a whole transport.
+    ///
+    #[doc = example!(network)]
+    /// /// The thread of a transport that receives frames from a queue.
+    /// fn receive(frames: std::sync::mpsc::Receiver<(String, Vec<u8>)>, inbox: Inbox) {
+    ///     for (from, frame) in frames {
+    ///         inbox.deliver(&from, frame);
+    ///     }
+    /// }
+    #[doc = example!(end)]
     pub fn deliver(&self, from: &str, frame: Vec<u8>) {
         (self.0)(from, frame);
     }
@@ -109,11 +175,24 @@ pub struct MemoryNetwork {
 
 impl MemoryNetwork {
     /// A network without brokers.
+    ///
+    #[doc = example!()]
+    /// # use annals::cluster::*;
+    /// let network = MemoryNetwork::new();
+    /// let one = Cluster::new(1, "one", network.transport("one")).peers(["two"]);
+    /// let two = Cluster::new(2, "two", network.transport("two")).peers(["one"]);
+    #[doc = example!(end)]
     pub fn new() -> Self {
         Self::default()
     }
 
     /// The transport for the broker at `address`, which can be any text.
+    ///
+    #[doc = example!(cluster)]
+    /// let same_address = Cluster::new(2, "one", network.transport("one"));
+    /// let opened = Broker::options().cluster(same_address).open_in_memory();
+    /// assert_eq!(opened.unwrap_err().kind(), ErrorKind::AlreadyExists);
+    #[doc = example!(end)]
     pub fn transport(&self, address: &str) -> impl Transport + use<> {
         MemoryTransport { network: self.clone(), address: address.to_owned() }
     }

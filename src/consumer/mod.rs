@@ -74,6 +74,11 @@ pub struct Consumer {
 impl Consumer {
     /// Returns the next records, and waits up to `timeout` if there are none.
     ///
+    #[doc = example!(consumer)]
+    /// assert_eq!(consumer.poll(Duration::from_secs(1))?.len(), 3);
+    /// assert!(consumer.poll(Duration::ZERO)?.is_empty());
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// - `OutOfRange`: a position is not in its partition, and the [reset policy](ConsumerOptions::reset_beyond_end) is [`Reset::Error`].
     /// - `Corrupt`: stored records are damaged.
@@ -98,6 +103,15 @@ impl Consumer {
     ///
     /// Dropping the future loses no record.
     ///
+    #[doc = example!(consumer)]
+    /// # let task = std::pin::pin!(async {
+    /// let records = consumer.recv().await?;
+    /// assert_eq!(records.len(), 3);
+    /// # Ok::<(), Error>(()) });
+    /// # let polled = task.poll(&mut std::task::Context::from_waker(std::task::Waker::noop()));
+    /// # assert!(matches!(polled, std::task::Poll::Ready(Ok(()))));
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// As [`poll`](Self::poll).
     pub async fn recv(&mut self) -> Result<Records> {
@@ -114,6 +128,12 @@ impl Consumer {
     /// Polls for the next records, to implement a future or a stream.
     ///
     /// With the crate `futures`: `stream::poll_fn(move |context| consumer.poll_recv(context).map(Some))`.
+    ///
+    #[doc = example!(consumer)]
+    /// let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+    /// assert!(consumer.poll_recv(&mut context)?.is_ready());
+    /// assert!(consumer.poll_recv(&mut context)?.is_pending());
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As [`poll`](Self::poll).
@@ -317,11 +337,22 @@ impl Consumer {
     }
 
     /// The partitions that this consumer reads now, in order.
+    ///
+    #[doc = example!(topic)]
+    /// let mut member = broker.consumer().group("billing").subscribe(["orders"]).build()?;
+    /// member.poll(Duration::ZERO)?; // a member gets its partitions when it polls
+    /// assert_eq!(member.assignment(), [("orders", 0).into()]);
+    #[doc = example!(end)]
     pub fn assignment(&self) -> Vec<TopicPartition> {
         self.partitions.iter().map(|assigned| assigned.partition.clone()).collect()
     }
 
     /// The offset of the next record that a poll returns from a partition.
+    ///
+    #[doc = example!(consumer)]
+    /// consumer.poll(Duration::ZERO)?;
+    /// assert_eq!(consumer.position(("orders", 0))?, 3);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// `NotFound` if the partition does not belong to this consumer.
@@ -332,6 +363,13 @@ impl Consumer {
     /// Moves the position to an offset, a time, the start or the end.
     ///
     /// If the offset is not in the partition, the next poll treats it by the [reset policy](ConsumerOptions::reset_beyond_end).
+    ///
+    #[doc = example!(consumer)]
+    /// consumer.seek(("orders", 0), StartAt::Latest)?;
+    /// assert!(consumer.poll(Duration::ZERO)?.is_empty());
+    /// consumer.seek(("orders", 0), 1)?;
+    /// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 2);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// `NotFound` if the partition does not belong to this consumer. Otherwise as [`Topic::partition`](crate::Topic::partition) and
@@ -345,6 +383,11 @@ impl Consumer {
     ///
     /// The position does not change.
     ///
+    #[doc = example!(consumer)]
+    /// consumer.pause(("orders", 0))?;
+    /// assert!(consumer.poll(Duration::ZERO)?.is_empty());
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// `NotFound` if the partition does not belong to this consumer.
     pub fn pause(&mut self, partition: impl Into<TopicPartition>) -> Result<()> {
@@ -354,6 +397,12 @@ impl Consumer {
     }
 
     /// Returns records of a paused partition again.
+    ///
+    #[doc = example!(consumer)]
+    /// consumer.pause(("orders", 0))?;
+    /// consumer.resume(("orders", 0))?;
+    /// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 3);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// `NotFound` if the partition does not belong to this consumer.
@@ -366,6 +415,10 @@ impl Consumer {
     /// The number of offsets between each position and the end of its partition.
     ///
     /// Where records were removed, fewer are left than this. A partition that could not be opened is left out.
+    ///
+    #[doc = example!(consumer)]
+    /// assert_eq!(consumer.lag(), [(("orders", 0).into(), 3)]);
+    #[doc = example!(end)]
     pub fn lag(&self) -> Vec<(TopicPartition, u64)> {
         let lag = |assigned: &Assigned| {
             let end = assigned.log.as_ref()?.log_end_offset();
@@ -377,6 +430,13 @@ impl Consumer {
     /// Commits the positions of all partitions: everything that polls have returned.
     ///
     /// The commit counts at once. The receipt is done when it is durable, and so are the records before it. Many commits share a sync.
+    ///
+    #[doc = example!(consumer)]
+    /// consumer.poll(Duration::ZERO)?;
+    /// consumer.commit().wait()?;
+    /// let mut next = broker.consumer().group("billing").subscribe(["orders"]).build()?;
+    /// assert!(next.poll(Duration::ZERO)?.is_empty());
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// Through the receipt:
@@ -394,6 +454,12 @@ impl Consumer {
     }
 
     /// Commits one record and all before it in its partition.
+    ///
+    #[doc = example!(consumer)]
+    /// let records = consumer.poll(Duration::ZERO)?;
+    /// consumer.commit_through(&records.iter().next().unwrap()).wait()?; // only "a" is done
+    /// assert_eq!(consumer.committed(("orders", 0))?, Some(1.into()));
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As [`commit`](Self::commit).
@@ -514,6 +580,13 @@ impl Consumer {
 
     /// The offset that the group has committed for a partition, by any member.
     ///
+    #[doc = example!(consumer)]
+    /// assert_eq!(consumer.committed(("orders", 0))?, None);
+    /// consumer.poll(Duration::ZERO)?;
+    /// consumer.commit().wait()?;
+    /// assert_eq!(consumer.committed(("orders", 0))?, Some(3.into()));
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// `NotFound` if there is no such topic. `InvalidInput` if the consumer has no group.
     pub fn committed(&self, partition: impl Into<TopicPartition>) -> Result<Option<CommittedOffset>> {
@@ -524,6 +597,12 @@ impl Consumer {
 
     /// Replaces the subscription. The next polls give up and take over partitions.
     ///
+    #[doc = example!(orders)]
+    /// let mut member = broker.consumer().group("billing").subscribe(["refunds"]).build()?;
+    /// member.subscribe(["refunds", "orders"])?;
+    /// assert_eq!(member.poll(Duration::ZERO)?.len(), 3);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// `InvalidInput` if the consumer is no member of a group. `Fenced` if another one has replaced it.
     pub fn subscribe<N: Into<Arc<str>>>(&mut self, topics: impl IntoIterator<Item = N>) -> Result<()> {
@@ -531,6 +610,12 @@ impl Consumer {
     }
 
     /// Subscribes to all present and future topics whose names a rule accepts.
+    ///
+    #[doc = example!(orders)]
+    /// let mut member = broker.consumer().group("billing").subscribe(["refunds"]).build()?;
+    /// member.subscribe_matching(|topic| topic.starts_with("order"))?;
+    /// assert_eq!(member.poll(Duration::ZERO)?.len(), 3);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As [`subscribe`](Self::subscribe).
@@ -565,6 +650,14 @@ impl Consumer {
     /// First, the consumer commits what polls have returned if it [commits automatically](ConsumerOptions::auto_commit_every), and calls the
     /// [rebalance function](ConsumerOptions::on_rebalance). It returns when all commits are durable. A consumer that is dropped leaves its
     /// group as well, but commits nothing: the work on its last records may have ended in a panic.
+    ///
+    #[doc = example!(topic)]
+    /// let member = broker.consumer().group("billing").subscribe(["orders"]);
+    /// let (first, mut second) = (member.clone().build()?, member.build()?);
+    /// first.close()?;
+    /// second.poll(Duration::ZERO)?;
+    /// assert_eq!(second.assignment(), [("orders", 0).into()]);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As [`commit`](Self::commit). The consumer has left its group nevertheless.

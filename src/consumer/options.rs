@@ -15,6 +15,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Where to begin in a partition.
+///
+#[doc = example!(consumer)]
+/// for (start, position) in [(StartAt::Earliest, 0), (StartAt::Offset(1), 1), (StartAt::Latest, 3)] {
+///     consumer.seek(("orders", 0), start)?;
+///     assert_eq!(consumer.position(("orders", 0))?, position);
+/// }
+#[doc = example!(end)]
 #[doc(alias = "auto.offset.reset")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -45,6 +52,13 @@ impl From<Timestamp> for StartAt {
 }
 
 /// What a consumer does when its position is not in the partition.
+///
+#[doc = example!(orders)]
+/// let mut consumer = broker.consumer().assign([("orders", 0)]).reset_below_start(Reset::Latest).build()?;
+/// orders.partition(0)?.delete_records(1)?;
+/// assert!(consumer.poll(Duration::ZERO)?.is_empty());
+/// assert_eq!(consumer.position(("orders", 0))?, 3);
+#[doc = example!(end)]
 #[doc(alias = "auto.offset.reset")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reset {
@@ -109,6 +123,11 @@ pub(super) enum Subscription {
 }
 
 /// The options of a consumer, from [`Broker::consumer`].
+///
+#[doc = example!(orders)]
+/// let options = broker.consumer().group("billing").subscribe(["orders"]).poll_records_max(2);
+/// assert_eq!(options.build()?.poll(Duration::ZERO)?.len(), 2);
+#[doc = example!(end)]
 #[derive(Clone)]
 pub struct ConsumerOptions {
     pub(super) broker: Broker,
@@ -138,6 +157,11 @@ impl Broker {
     ///
     /// A consumer reads partitions that are [assigned](ConsumerOptions::assign) by hand, or shares those of its topics with the other
     /// members of a [group](ConsumerOptions::group).
+    ///
+    #[doc = example!(orders)]
+    /// let mut consumer = broker.consumer().group("billing").subscribe(["orders"]).build()?;
+    /// assert_eq!(consumer.poll(Duration::from_secs(1))?.len(), 3);
+    #[doc = example!(end)]
     pub fn consumer(&self) -> ConsumerOptions {
         ConsumerOptions {
             broker: self.clone(),
@@ -205,6 +229,13 @@ impl ConsumerOptions {
     /// With a [`group`](Self::group), reading begins where the group has committed, and the consumer can commit as long as the group has
     /// no members. The offsets expire some time after the last commit: see
     /// [`offsets_retention`](crate::BrokerOptions::offsets_retention).
+    ///
+    #[doc = example!(orders)]
+    /// for _ in 0..2 {
+    ///     let mut consumer = broker.consumer().assign([("orders", 0)]).build()?;
+    ///     assert_eq!(consumer.poll(Duration::ZERO)?.len(), 3); // each consumer gets all records
+    /// }
+    #[doc = example!(end)]
     pub fn assign<P: Into<TopicPartition>>(mut self, partitions: impl IntoIterator<Item = P>) -> Self {
         self.assigned.extend(partitions.into_iter().map(Into::into));
         self
@@ -215,6 +246,13 @@ impl ConsumerOptions {
     /// With [`subscribe`](Self::subscribe), the consumer is a member of it.
     ///
     /// A group needs no creation. Its name has 1 to 249 letters, digits, `.`, `_` and `-`.
+    ///
+    #[doc = example!(orders)]
+    /// let mut billing = broker.consumer().group("billing").subscribe(["orders"]).build()?;
+    /// let mut shipping = broker.consumer().group("shipping").subscribe(["orders"]).build()?;
+    /// // Each group gets all records.
+    /// assert_eq!((billing.poll(Duration::ZERO)?.len(), shipping.poll(Duration::ZERO)?.len()), (3, 3));
+    #[doc = example!(end)]
     #[doc(alias = "group.id")]
     pub fn group(mut self, name: impl Into<String>) -> Self {
         self.group = Some(name.into());
@@ -226,6 +264,13 @@ impl ConsumerOptions {
     /// The members share the partitions of these topics.
     ///
     /// A topic can be created later. The last call of `subscribe` or `subscribe_matching` counts.
+    ///
+    #[doc = example!(orders)]
+    /// let member = broker.consumer().group("billing").subscribe(["orders"]);
+    /// let (mut first, mut second) = (member.clone().build()?, member.build()?);
+    /// // Only one of the members gets each record.
+    /// assert_eq!(first.poll(Duration::ZERO)?.len() + second.poll(Duration::ZERO)?.len(), 3);
+    #[doc = example!(end)]
     pub fn subscribe<N: Into<Arc<str>>>(mut self, topics: impl IntoIterator<Item = N>) -> Self {
         self.subscription = Some(Subscription::Names(topics.into_iter().map(Into::into).collect()));
         self
@@ -253,17 +298,36 @@ impl ConsumerOptions {
         /// Where to begin in a partition for which the group has committed nothing.
         ///
         /// The default is [`StartAt::Earliest`].
+        ///
+        #[doc = setter_example!(orders)]
+        /// let mut consumer = broker.consumer().assign([("orders", 0)]).start_at(StartAt::Latest).build()?;
+        /// orders.partition(0)?.append([Record::new("d")]).wait()?;
+        /// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 1);
+        #[doc = example!(end)]
         start_at: impl Into<StartAt> => start_at;
 
         /// The level that a record needs before the consumer returns it.
         ///
         /// The default is [`Durability::Durable`]: a power cut cannot lose a record that was returned.
+        ///
+        #[doc = setter_example!(topic)]
+        /// orders.partition(0)?.append_with(Durability::Written, [Record::new("42")]).wait()?;
+        /// let mut consumer = broker.consumer().assign([("orders", 0)]).read_level(Durability::Written).build()?;
+        /// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 1);
+        /// assert_eq!(orders.partition(0)?.durable_offset(), 0); // polling has not caused a sync
+        #[doc = example!(end)]
         #[doc(alias = "isolation.level")]
         read_level: Durability => read_level;
 
         /// What to do if the next record was deleted.
         ///
         /// The default is [`Reset::Earliest`].
+        ///
+        #[doc = setter_example!(orders)]
+        /// let mut audit = broker.consumer().assign([("orders", 0)]).reset_below_start(Reset::Error).build()?;
+        /// orders.partition(0)?.delete_records(1)?;
+        /// assert_eq!(audit.poll(Duration::ZERO).unwrap_err().kind(), ErrorKind::OutOfRange);
+        #[doc = example!(end)]
         #[doc(alias = "auto.offset.reset")]
         reset_below_start: Reset => reset_below_start;
 
@@ -272,24 +336,45 @@ impl ConsumerOptions {
         /// The default is [`Reset::Error`].
         ///
         /// The partition was truncated then, or the directory is not the one that the consumer has read before.
+        ///
+        #[doc = setter_example!(orders)]
+        /// let mut consumer = broker.consumer().assign([("orders", 0)]).reset_beyond_end(Reset::Earliest).build()?;
+        /// consumer.seek(("orders", 0), 99)?;
+        /// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 3);
+        #[doc = example!(end)]
         #[doc(alias = "auto.offset.reset")]
         reset_beyond_end: Reset => reset_beyond_end;
 
         /// The largest number of records that a poll returns.
         ///
         /// The default is 500.
+        ///
+        #[doc = setter_example!(orders)]
+        /// let mut consumer = broker.consumer().assign([("orders", 0)]).poll_records_max(2).build()?;
+        /// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 2);
+        #[doc = example!(end)]
         #[doc(alias = "max.poll.records")]
         poll_records_max: usize => poll_records_max;
 
         /// Limits the size of the records that a poll returns, in bytes.
         ///
         /// The default is 50 MiB. A poll returns its first record even if that is larger.
+        ///
+        #[doc = setter_example!(orders)]
+        /// let mut consumer = broker.consumer().assign([("orders", 0)]).poll_bytes_max(1).build()?;
+        /// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 1);
+        #[doc = example!(end)]
         #[doc(alias = "fetch.max.bytes")]
         poll_bytes_max: usize => poll_bytes_max;
 
         /// Limits the bytes that a poll returns from one partition.
         ///
         /// The default is 1 MiB. A poll returns the first record even if that is larger.
+        ///
+        #[doc = setter_example!(orders)]
+        /// let mut consumer = broker.consumer().assign([("orders", 0)]).partition_bytes_max(1).build()?;
+        /// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 1);
+        #[doc = example!(end)]
         #[doc(alias = "max.partition.fetch.bytes")]
         partition_bytes_max: usize => partition_bytes_max;
 
@@ -299,6 +384,15 @@ impl ConsumerOptions {
         ///
         /// The records of a poll count as done when the next poll begins, and when the consumer is [closed](Consumer::close). If such a commit
         /// fails, the poll returns the error.
+        ///
+        #[doc = setter_example!(orders)]
+        /// let interval = Duration::from_secs(5);
+        /// let mut member = broker.consumer().group("billing").subscribe(["orders"]).auto_commit_every(interval).build()?;
+        /// member.poll(Duration::ZERO)?;
+        /// clock.advance(interval); // the manual clock of the broker
+        /// member.poll(Duration::ZERO)?;
+        /// assert_eq!(member.committed(("orders", 0))?, Some(3.into()));
+        #[doc = example!(end)]
         #[doc(alias = "enable.auto.commit")]
         #[doc(alias = "auto.commit.interval.ms")]
         auto_commit_every: Duration => auto_commit_every;
@@ -308,6 +402,12 @@ impl ConsumerOptions {
         /// The default is 45 seconds.
         ///
         /// Members that are not static need no such time: dropping them tells the group.
+        ///
+        #[doc = setter_example!(topic)]
+        /// // A restart of this worker takes up to two minutes. Its partitions wait for it.
+        /// let member = broker.consumer().group("billing").subscribe(["orders"]).group_instance_id("worker-1");
+        /// let member = member.session_timeout(Duration::from_secs(120)).build()?;
+        #[doc = example!(end)]
         #[doc(alias = "session.timeout.ms")]
         session_timeout: Duration => session_timeout, for_members;
 
@@ -316,12 +416,23 @@ impl ConsumerOptions {
         /// The default is 5 minutes.
         ///
         /// A member that takes longer is late. It then loses the partitions that another member wants, and keeps the others.
+        ///
+        #[doc = setter_example!(broker)]
+        /// // Each record is a video that takes up to an hour to convert.
+        /// let member = broker.consumer().group("converters").subscribe(["videos"]).poll_records_max(1);
+        /// let member = member.poll_interval_max(Duration::from_secs(3600)).build()?;
+        #[doc = example!(end)]
         #[doc(alias = "max.poll.interval.ms")]
         poll_interval_max: Duration => poll_interval_max, for_members;
 
         /// The name of this consumer in [`Broker::describe_group`].
         ///
         /// The default is `annals`.
+        ///
+        #[doc = setter_example!(topic)]
+        /// let member = broker.consumer().group("billing").subscribe(["orders"]).client_id("invoices").build()?;
+        /// assert_eq!(&*broker.describe_group("billing")?.members[0].client_id, "invoices");
+        #[doc = example!(end)]
         #[doc(alias = "client.id")]
         client_id: impl Into<Arc<str>> => client_id, for_members;
     }
@@ -330,6 +441,12 @@ impl ConsumerOptions {
     ///
     /// Its partitions wait for it until its [`session_timeout`](Self::session_timeout) is over. If a second consumer joins with the same
     /// `id`, it replaces the first one, whose polls and commits then return `Fenced`.
+    ///
+    #[doc = example!(topic)]
+    /// let worker = broker.consumer().group("billing").subscribe(["orders"]).group_instance_id("worker-1");
+    /// let (mut old, new) = (worker.clone().build()?, worker.build()?);
+    /// assert_eq!(old.poll(Duration::ZERO).unwrap_err().kind(), ErrorKind::Fenced);
+    #[doc = example!(end)]
     #[doc(alias = "group.instance.id")]
     pub fn group_instance_id(mut self, id: impl Into<Arc<str>>) -> Self {
         self.instance_id = Some(id.into());
@@ -340,6 +457,11 @@ impl ConsumerOptions {
     ///
     /// Call this several times to offer several assignors, the preferred one first. The group uses one that all members offer. So a group
     /// can change its assignor while its members keep working.
+    ///
+    #[doc = example!(topic)]
+    /// let member = broker.consumer().group("billing").subscribe(["orders"]).assignor(Assignor::Range).build()?;
+    /// assert_eq!(&*broker.describe_group("billing")?.assignor, "range");
+    #[doc = example!(end)]
     #[doc(alias = "partition.assignment.strategy")]
     pub fn assignor(mut self, assignor: Assignor) -> Self {
         self.assignors.push(assignor);
@@ -351,6 +473,15 @@ impl ConsumerOptions {
     /// The function runs inside [`poll`](Consumer::poll) and [`close`](Consumer::close).
     ///
     /// The function must not wait for other members of the group, because they may wait for this one.
+    ///
+    #[doc = example!(orders)]
+    /// let member = broker.consumer().group("billing").subscribe(["orders"]).on_rebalance(|event| {
+    ///     if let Rebalance::Assigned(positions) = event {
+    ///         positions.values_mut().for_each(|position| *position = 2); // for example, from a database
+    ///     }
+    /// });
+    /// assert_eq!(member.build()?.poll(Duration::ZERO)?.len(), 1);
+    #[doc = example!(end)]
     #[doc(alias = "ConsumerRebalanceListener")]
     pub fn on_rebalance(mut self, on_rebalance: impl FnMut(Rebalance<'_>) + Send + 'static) -> Self {
         self.on_rebalance = Arc::new(Mutex::new(on_rebalance));
@@ -365,6 +496,12 @@ impl ConsumerOptions {
     /// Creates the consumer.
     ///
     /// A consumer that subscribes is a member of its group from now on, and the other members give up partitions for it. So poll it soon.
+    ///
+    #[doc = example!(topic)]
+    /// let consumer = broker.consumer().assign([("orders", 0)]).build()?;
+    /// let without_group = broker.consumer().subscribe(["orders"]).build();
+    /// assert_eq!(without_group.unwrap_err().kind(), ErrorKind::InvalidInput);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// - `InvalidInput`: options contradict each other, a limit is zero, or a partition is assigned twice.

@@ -24,6 +24,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// The length of the longest file, in bytes. Positions have 32 bits.
+///
+#[doc = example!()]
+/// assert!(u32::try_from(FILE_LEN_MAX).is_ok());
+#[doc = example!(end)]
 pub const FILE_LEN_MAX: u64 = 2 << 30;
 
 /// A directory of files and other directories.
@@ -33,6 +37,17 @@ pub const FILE_LEN_MAX: u64 = 2 << 30;
 ///
 /// A value stands for a place below the directory that was opened first. When this place is renamed or removed, the value has to be dropped:
 /// it would find whatever gets the old name later.
+///
+#[doc = example!()]
+/// let directory = SimDisk::new(1).root();
+/// // Replaces a file so that a power cut leaves the old or the new content.
+/// let file = directory.create("settings-new")?;
+/// file.write_at(b"fast", 0)?;
+/// file.sync()?;
+/// directory.rename("settings-new", "settings")?;
+/// directory.sync()?;
+/// assert_eq!(directory.names()?, ["settings"]);
+#[doc = example!(end)]
 pub trait Directory: fmt::Debug + Send + Sync {
     /// The path of the directory, for messages.
     fn path(&self) -> &Path;
@@ -115,6 +130,15 @@ pub trait Directory: fmt::Debug + Send + Sync {
 /// An open file.
 ///
 /// Written bytes survive the end of the process. After [`sync`](File::sync) they also survive a power cut. Every error names the file.
+///
+#[doc = example!()]
+/// let file = SimDisk::new(1).root().create("greeting")?;
+/// file.write_at(b"hello", 0)?;
+/// file.sync()?;
+/// let mut buffer = [0; 8];
+/// let len = file.read_at(&mut buffer, 1)?;
+/// assert_eq!(&buffer[..len], b"ello");
+#[doc = example!(end)]
 #[expect(clippy::len_without_is_empty, reason = "it can fail, and an empty file is nothing special")]
 pub trait File: fmt::Debug + Send + Sync {
     /// The length in bytes.
@@ -178,6 +202,14 @@ pub trait File: fmt::Debug + Send + Sync {
 ///
 /// Only the process that took the lock holds it. A program that forks has to fork first and open its logs afterwards. In a forked child,
 /// [`check`](Lock::check) fails, and dropping the lock does not release that of the parent.
+///
+#[doc = example!()]
+/// let directory = SimDisk::new(1).root();
+/// let lock = directory.lock()?;
+/// assert_eq!(directory.lock().unwrap_err().kind(), ErrorKind::Locked);
+/// drop(lock);
+/// assert!(directory.lock().is_ok());
+#[doc = example!(end)]
 #[derive(Clone)]
 pub struct Lock {
     inner: Arc<LockInner>,
@@ -203,6 +235,13 @@ impl Lock {
     /// Implementations of [`Directory`] call this.
     ///
     /// `release` is called once to release the lock. In a forked child it is dropped without a call.
+    ///
+    #[doc = example!()]
+    /// let (sender, released) = std::sync::mpsc::channel();
+    /// let lock = Lock::new("my disk", move || sender.send(()).unwrap());
+    /// drop(lock);
+    /// assert!(released.try_recv().is_ok());
+    #[doc = example!(end)]
     pub fn new(place: impl fmt::Display, release: impl FnOnce() + Send + 'static) -> Self {
         let release: Box<dyn FnOnce() + Send> = Box::new(release);
         let (place, release) = (place.to_string(), Mutex::new(Some(release)));
@@ -229,6 +268,13 @@ impl Lock {
     ///
     /// On Linux, this needs no system call.
     ///
+    #[doc = example!()]
+    /// let lock = SimDisk::new(1).root().lock()?;
+    /// lock.check()?;
+    /// lock.release();
+    /// assert_eq!(lock.check().unwrap_err().kind(), ErrorKind::Closed);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// `Closed` after [`release`](Lock::release), and in a child that was forked after the lock was taken.
     #[inline]
@@ -239,6 +285,13 @@ impl Lock {
     /// Releases the lock, even if clones still exist.
     ///
     /// In a forked child, this does nothing.
+    ///
+    #[doc = example!()]
+    /// let directory = SimDisk::new(1).root();
+    /// let lock = directory.lock()?;
+    /// lock.release();
+    /// assert!(directory.lock().is_ok());
+    #[doc = example!(end)]
     pub fn release(&self) {
         self.inner.release();
     }

@@ -18,6 +18,11 @@ use std::sync::{Arc, LazyLock};
 const LOCK_NAME: &str = "~lock";
 
 /// How records are written to files.
+///
+#[doc = example!(path)]
+/// let log = Partition::options().write_mode(WriteMode::SystemCalls).open(&path)?;
+/// assert_eq!(log.append([Record::new("42")]).wait()?.offset(), 0);
+#[doc = example!(end)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WriteMode {
     /// [`Mapped`](Self::Mapped) where that is safe, and otherwise [`SystemCalls`](Self::SystemCalls).
@@ -64,6 +69,12 @@ pub struct RealDirectory {
 impl RealDirectory {
     /// Opens a directory that exists.
     ///
+    #[doc = example!(path)]
+    /// assert_eq!(RealDirectory::open(&path).unwrap_err().kind(), ErrorKind::NotFound);
+    /// std::fs::create_dir(&path)?;
+    /// assert_eq!(RealDirectory::open(&path)?.path(), path);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// `NotFound` if there is no such directory, `ReadOnly` if this user may not read it.
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
@@ -75,6 +86,11 @@ impl RealDirectory {
     /// Opens a directory, and creates it and its parents if they are missing.
     ///
     /// A new directory survives a power cut.
+    ///
+    #[doc = example!(path)]
+    /// RealDirectory::create(path.join("logs/orders"))?;
+    /// assert!(path.join("logs/orders").is_dir());
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// `ReadOnly` if this user may not write there, `NoSpace` if the disk is full, `NotFound` if a part of the path is a file, `Io` if the
@@ -95,6 +111,12 @@ impl RealDirectory {
     }
 
     /// Chooses how files in this directory are written.
+    ///
+    #[doc = example!(path)]
+    /// // `open_in` uses the mode of the directory.
+    /// let directory = RealDirectory::create(&path)?.write_mode(WriteMode::SystemCalls);
+    /// let broker = Broker::options().open_in(std::sync::Arc::new(directory))?;
+    #[doc = example!(end)]
     #[must_use]
     pub fn write_mode(self, write_mode: WriteMode) -> Self {
         Self { write_mode, ..self }

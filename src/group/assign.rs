@@ -85,6 +85,10 @@ impl Assignor {
     /// The name by which the members of a group agree.
     ///
     /// The built-in assignors have Kafka's names.
+    ///
+    #[doc = example!()]
+    /// assert_eq!(Assignor::default().name(), "cooperative-sticky");
+    #[doc = example!(end)]
     pub fn name(&self) -> &str {
         match self {
             Self::Range => "range",

@@ -33,6 +33,15 @@ use std::time::Duration;
 const GROUPS_MAX: usize = 100_000;
 
 /// The state of a group. The names are Kafka's.
+///
+#[doc = example!(orders)]
+/// let mut member = broker.consumer().group("billing").subscribe(["orders"]).build()?;
+/// member.poll(Duration::ZERO)?;
+/// assert_eq!(broker.describe_group("billing")?.state, GroupState::Stable);
+/// member.commit().wait()?;
+/// member.close()?;
+/// assert_eq!(broker.describe_group("billing")?.state, GroupState::Empty);
+#[doc = example!(end)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum GroupState {
@@ -47,6 +56,12 @@ pub enum GroupState {
 }
 
 /// A group, as [`Broker::describe_group`](crate::Broker::describe_group) returns it.
+///
+#[doc = example!(topic)]
+/// let member = broker.consumer().group("billing").subscribe(["orders"]).build()?;
+/// let group = broker.describe_group("billing")?;
+/// assert_eq!((&*group.name, group.members.len()), ("billing", 1));
+#[doc = example!(end)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupDescription {
@@ -63,6 +78,11 @@ pub struct GroupDescription {
 }
 
 /// A member of a group.
+///
+#[doc = example!(topic)]
+/// let member = broker.consumer().group("billing").subscribe(["orders"]).build()?;
+/// assert_eq!(broker.describe_group("billing")?.members[0].partitions, [("orders", 0).into()]);
+#[doc = example!(end)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberDescription {
@@ -79,6 +99,12 @@ pub struct MemberDescription {
 }
 
 /// How far a group has read a partition.
+///
+#[doc = example!(orders)]
+/// broker.reset_group_offsets("billing", [(("orders", 0), 1)])?;
+/// let progress = broker.describe_group("billing")?.partitions.remove(0);
+/// assert_eq!((progress.committed, progress.log_end_offset), (Some(1.into()), Some(3)));
+#[doc = example!(end)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupPartition {
@@ -98,6 +124,11 @@ impl GroupPartition {
     /// The number of offsets between the committed offset and the partition's end.
     ///
     /// `None` if the group has committed nothing, or if the end is not known. Where records were removed, fewer are left than this.
+    ///
+    #[doc = example!(orders)]
+    /// broker.reset_group_offsets("billing", [(("orders", 0), 1)])?;
+    /// assert_eq!(broker.describe_group("billing")?.partitions[0].lag(), Some(2));
+    #[doc = example!(end)]
     pub fn lag(&self) -> Option<u64> {
         Some(self.log_end_offset?.saturating_sub(self.committed.as_ref()?.offset))
     }

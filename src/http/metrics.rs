@@ -49,6 +49,14 @@ const FIGURES: [Figure; 4] = [
 
 impl Metrics {
     /// The figures of this broker.
+    ///
+    #[doc = example!(orders)]
+    /// let mut registry = prometheus_client::registry::Registry::default();
+    /// registry.register_collector(Box::new(annals::http::Metrics::new(broker)));
+    /// let mut text = String::new();
+    /// prometheus_client::encoding::text::encode(&mut text, &registry)?;
+    /// assert!(text.contains(r#"annals_log_end_offset{topic="orders",partition="0"} 3"#));
+    #[doc = example!(end)]
     pub fn new(broker: Broker) -> Self {
         Self(broker)
     }

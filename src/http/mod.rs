@@ -64,6 +64,11 @@ const POLICY: &str =
 /// The routes of the page, its data, and the figures for Prometheus.
 ///
 /// The routes need a tokio runtime. Calls that wait for the disk run on its threads for blocking work.
+///
+#[doc = example!(broker)]
+/// let app = axum::Router::new().nest("/annals", annals::http::router(broker));
+/// assert!(app.has_routes());
+#[doc = example!(end)]
 pub fn router(broker: Broker) -> Router {
     let page = || async { ([(header::CONTENT_SECURITY_POLICY, POLICY)], Html(include_str!("page.html"))) };
     Router::new()

@@ -83,6 +83,11 @@ impl Partition {
     ///
     /// Without a cluster, the records are in the log when this returns, and readers at the level `Written` see them.
     ///
+    #[doc = example!(log)]
+    /// let stored = log.append([Record::new("-5").key("alice"), Record::new("+5").key("bob")]).wait()?;
+    /// assert_eq!(stored.offset()..stored.next_offset(), 0..2);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// By the receipt:
     /// - `TooLarge`, `InvalidInput`: the batch is larger than `batch_bytes_max`, or has no record, or lacks a key that [`Compaction`] needs.
@@ -99,6 +104,11 @@ impl Partition {
     }
 
     /// Appends records as one batch. The receipt waits for `durability`.
+    ///
+    #[doc = example!(log)]
+    /// log.append_with(Durability::Written, [Record::new("42")]).wait()?; // does not wait for the disk
+    /// assert_eq!((log.log_end_offset(), log.durable_offset()), (1, 0));
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As for [`Partition::append`].
@@ -135,6 +145,15 @@ impl Partition {
     /// Appends a batch and empties it.
     ///
     /// This is the fastest way to append, if the caller uses the same batch again and again.
+    ///
+    #[doc = example!(log)]
+    /// let mut batch = Batch::new();
+    /// for reading in ["21.5", "21.6"] {
+    ///     batch.push(&Record::new(reading));
+    ///     log.append_batch(&mut batch).wait()?;
+    /// }
+    /// assert_eq!(log.log_end_offset(), 2);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As for [`Partition::append`]. A batch that was refused still has its records. If a sync or the other brokers fail, it is

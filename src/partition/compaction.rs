@@ -79,6 +79,11 @@ pub enum Compaction {
 
 impl Compaction {
     /// How long tombstones stay at least. `None` without compaction.
+    ///
+    #[doc = example!()]
+    /// let day = Duration::from_secs(86_400);
+    /// assert_eq!(Compaction::ByKey(day).tombstone_age(), Some(day));
+    #[doc = example!(end)]
     pub fn tombstone_age(self) -> Option<Duration> {
         match self {
             Self::ByKey(age) => Some(age),

@@ -151,6 +151,12 @@ struct Cuts {
 }
 
 /// Sizes and offsets of a partition at one moment.
+///
+#[doc = example!(abc)]
+/// log.delete_records(1)?;
+/// let stats = log.stats()?;
+/// assert_eq!(stats.log_start_offset..stats.log_end_offset, 1..3);
+#[doc = example!(end)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PartitionStats {
@@ -172,6 +178,10 @@ pub struct PartitionStats {
 
 impl Partition {
     /// The default options, to change them and then open a partition by itself.
+    ///
+    #[doc = example!(path)]
+    /// let log = Partition::options().retention(Retention::Bytes(1 << 30)).open(&path)?;
+    #[doc = example!(end)]
     pub fn options() -> PartitionOptions {
         PartitionOptions::default()
     }
@@ -179,6 +189,13 @@ impl Partition {
     /// Opens the partition at `path`, and creates the directory if it is missing.
     ///
     /// The partition belongs to the process that opens it. A program that forks has to fork first: every call in a forked child fails.
+    ///
+    #[doc = example!(path)]
+    /// let log = Partition::open(&path)?;
+    /// log.append([Record::new("42")]).wait()?;
+    /// log.close()?;
+    /// assert_eq!(Partition::open(&path)?.log_end_offset(), 1);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// - `Locked`: another process or another handle has it open for writing.
@@ -197,6 +214,12 @@ impl Partition {
     /// that are on the disk. All methods that write fail with [`ReadOnly`](ErrorKind::ReadOnly).
     ///
     /// If records are damaged, those before them can be read. Reading on fails with [`Corrupt`](ErrorKind::Corrupt).
+    ///
+    #[doc = example!(path)]
+    /// let (writer, viewer) = (Partition::open(&path)?, Partition::open_read_only(&path)?);
+    /// writer.append([Record::new("42")]).wait()?;
+    /// assert_eq!(viewer.log_end_offset(), 1);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// `NotFound` if there is no such directory, `Unsupported` if another version of annals has written the files.
@@ -267,6 +290,12 @@ impl Partition {
 
     /// Syncs all records that were appended before this call.
     ///
+    #[doc = example!(log)]
+    /// log.append_with(Durability::Written, [Record::new("42")]).wait()?;
+    /// log.flush().wait()?;
+    /// assert_eq!(log.durable_offset(), 1);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// By the receipt: `Poisoned` or `Io` if that is not possible. Also the first error of an append whose receipt was dropped, and in a
     /// cluster, of any append since the last call.
@@ -288,6 +317,12 @@ impl Partition {
     ///
     /// If not, the partition keeps `waker`, and calls it when the answer may have changed. It also calls it when the log is truncated,
     /// reopened or closed.
+    ///
+    #[doc = example!(abc)]
+    /// let waker = std::task::Waker::noop(); // in a future: `context.waker()`
+    /// assert!(log.poll_readable(2, Durability::Durable, waker)?);
+    /// assert!(!log.poll_readable(3, Durability::Durable, waker)?);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// `Closed` if the partition was closed, `Poisoned` if a write has failed. `Io` if a sync or a read fails.
@@ -338,6 +373,11 @@ impl Partition {
     }
 
     /// The offset of the first record that is not deleted.
+    ///
+    #[doc = example!(abc)]
+    /// log.delete_records(2)?;
+    /// assert_eq!(log.log_start_offset(), 2);
+    #[doc = example!(end)]
     pub fn log_start_offset(&self) -> u64 {
         // After an error, what was known before is returned.
         let _ = self.inner.refresh();
@@ -345,6 +385,11 @@ impl Partition {
     }
 
     /// The offset before which all records survive a power cut.
+    ///
+    #[doc = example!(abc)]
+    /// log.append_with(Durability::Written, [Record::new("d")]).wait()?;
+    /// assert_eq!((log.durable_offset(), log.log_end_offset()), (3, 4));
+    #[doc = example!(end)]
     pub fn durable_offset(&self) -> u64 {
         // After an error, what was known before is returned.
         let _ = self.inner.refresh();
@@ -352,6 +397,10 @@ impl Partition {
     }
 
     /// The offset that the next record gets.
+    ///
+    #[doc = example!(abc)]
+    /// assert_eq!(log.log_end_offset(), 3);
+    #[doc = example!(end)]
     pub fn log_end_offset(&self) -> u64 {
         // After an error, what was known before is returned.
         let _ = self.inner.refresh();
@@ -400,6 +449,11 @@ impl Partition {
     /// Readers do not return deleted records, also after a restart. The space of whole files becomes free. This needs no free space on the
     /// disk.
     ///
+    #[doc = example!(abc)]
+    /// assert_eq!(log.delete_records(2)?, 2);
+    /// assert_eq!(log.read(0).next().unwrap().unwrap_err().kind(), ErrorKind::OutOfRange);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// `OutOfRange` if the log ends before this offset. `Poisoned` or `Io` if a write has failed. `Closed` or `ReadOnly` if this handle
     /// cannot write.
@@ -444,6 +498,11 @@ impl Partition {
     ///
     /// Consumer groups keep what they have committed. A group that was beyond the new end would leave out new records: set it back with
     /// [`Consumer::seek`](crate::Consumer::seek) and a commit.
+    ///
+    #[doc = example!(abc)]
+    /// assert_eq!(log.truncate(1)?, 1);
+    /// assert_eq!(log.append([Record::new("another b")]).wait()?.offset(), 1);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// `OutOfRange` if the record is deleted, `Corrupt` if one before it in the same file is damaged. `Unsupported` in a cluster.
@@ -490,6 +549,12 @@ impl Partition {
     ///
     /// [`Maintenance::Manual`]: crate::Maintenance::Manual
     ///
+    #[doc = example!(log)]
+    /// log.append_with(Durability::Written, [Record::new("42")]).wait()?;
+    /// log.maintain()?;
+    /// assert_eq!(log.durable_offset(), 1);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// `Poisoned` or `Io` if a write has failed.
     pub fn maintain(&self) -> Result<()> {
@@ -501,6 +566,14 @@ impl Partition {
     /// The partition goes on with the records that the disk has. All handles can be used again.
     ///
     /// Records that were acknowledged as durable are there. Of all others, the last ones may be lost.
+    ///
+    #[doc = example!(abc)]
+    /// disk.inject(Fault::new(Operation::Sync)); // the simulated disk of `log`
+    /// assert!(log.append([Record::new("d")]).wait().is_err());
+    /// assert_eq!(log.append([Record::new("e")]).wait().unwrap_err().kind(), ErrorKind::Poisoned);
+    /// log.reopen()?;
+    /// log.append([Record::new("e")]).wait()?;
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As for [`Partition::open`]. `Closed` if the partition was closed, `Unsupported` in a cluster: open the broker again.
@@ -533,6 +606,11 @@ impl Partition {
     /// Syncs and closes the partition.
     ///
     /// All handles fail from then on, and the directory can be opened again.
+    ///
+    #[doc = example!(log)]
+    /// log.close()?;
+    /// assert_eq!(log.append([Record::new("late")]).wait().unwrap_err().kind(), ErrorKind::Closed);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// `Poisoned`, `Io` or `NoSpace` if the last records may not be on the disk. `Closed` if the partition was closed before. Also the
@@ -603,6 +681,11 @@ impl Partition {
     }
 
     /// The sizes and offsets of the partition at this moment.
+    ///
+    #[doc = example!(abc)]
+    /// let stats = log.stats()?;
+    /// assert_eq!((stats.log_end_offset, stats.segment_count), (3, 1));
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// `Io` or `Corrupt` if a file cannot be read.

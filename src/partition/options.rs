@@ -67,6 +67,11 @@ impl Default for TopicOptions {
 
 impl TopicOptions {
     /// The largest number of partitions that a topic can have.
+    ///
+    #[doc = example!(broker)]
+    /// let too_many = TopicOptions::new().partitions(TopicOptions::PARTITIONS_MAX + 1);
+    /// assert_eq!(broker.create_topic("orders", too_many).unwrap_err().kind(), ErrorKind::InvalidInput);
+    #[doc = example!(end)]
     pub const PARTITIONS_MAX: u32 = 100_000;
 
     /// Refuses what is outside its bounds.
@@ -128,6 +133,13 @@ impl PartitionOptions {
         /// The default is 64 MiB.
         ///
         /// The size must be between 4 KiB and 1 GiB. A batch that is larger gets a file of its own.
+        ///
+        #[doc = setter_example!(options)]
+        /// let log = options.segment_bytes_max(4096).open_in(disk.root())?;
+        /// log.append([Record::new(&[0; 3000])]).wait()?;
+        /// log.append([Record::new(&[0; 3000])]).wait()?;
+        /// assert_eq!(log.stats()?.segment_count, 2);
+        #[doc = example!(end)]
         segment_bytes_max: u64 => settings.segment_bytes_max;
 
         /// The age at which the partition begins a new file.
@@ -135,6 +147,14 @@ impl PartitionOptions {
         /// The default is 7 days. The age must be at least a second.
         ///
         /// Only complete files are deleted, so records may stay this much longer than their retention says.
+        ///
+        #[doc = setter_example!(options)]
+        /// let log = options.segment_age_max(Duration::from_secs(3600)).open_in(disk.root())?;
+        /// log.append([Record::new("early")]).wait()?;
+        /// clock.advance(Duration::from_secs(3600));
+        /// log.append([Record::new("late")]).wait()?;
+        /// assert_eq!(log.stats()?.segment_count, 2);
+        #[doc = example!(end)]
         segment_age_max: Duration => settings.segment_age_max;
 
         /// The size in bytes of the largest batch, as it is stored.
@@ -142,31 +162,73 @@ impl PartitionOptions {
         /// The default is 1 MiB.
         ///
         /// The size must be between 1 KiB and 64 MiB.
+        ///
+        #[doc = setter_example!(disk)]
+        /// let log = Partition::options().batch_bytes_max(1024).open_in(disk.root())?;
+        /// assert_eq!(log.append([Record::new(&[0; 2000])]).wait().unwrap_err().kind(), ErrorKind::TooLarge);
+        #[doc = example!(end)]
         batch_bytes_max: u32 => settings.batch_bytes_max;
 
         /// How long records are kept.
         ///
         /// The default is for ever.
+        ///
+        #[doc = setter_example!(options)]
+        /// let log = options.retention(Retention::Bytes(2000)).segment_bytes_max(4096).open_in(disk.root())?;
+        /// log.append([Record::new(&[0; 3000])]).wait()?;
+        /// log.append([Record::new(&[0; 3000])]).wait()?;
+        /// log.maintain()?;
+        /// assert_eq!(log.log_start_offset(), 1);
+        #[doc = example!(end)]
         retention: Retention => settings.retention;
 
         /// Whether only the last record of each key is kept.
         ///
         /// The default is that all records stay.
+        ///
+        #[doc = setter_example!(options)]
+        /// let a_day = Duration::from_secs(86_400);
+        /// let log = options.compaction(Compaction::ByKey(a_day)).segment_bytes_max(4096).open_in(disk.root())?;
+        /// for version in 0..3 {
+        ///     log.append([Record::new(&[version; 3000]).key("logo")]).wait()?; // each fills a file
+        /// }
+        /// log.maintain()?;
+        /// // Version 0 is gone. Version 1 stays until the file of version 2 is complete.
+        /// assert_eq!(log.read(0).next().unwrap()?.iter().next().unwrap().offset(), 1);
+        #[doc = example!(end)]
         compaction: Compaction => settings.compaction;
 
         /// Which timestamps records get.
         ///
         /// The default is [`TimestampSource::Producer`].
+        ///
+        #[doc = setter_example!()]
+        /// // The records come from devices whose clocks may be wrong.
+        /// let options = Partition::options().timestamps(TimestampSource::Append);
+        #[doc = example!(end)]
         timestamps: TimestampSource => settings.timestamps;
 
         /// The level that the receipt of an append waits for.
         ///
         /// The default is [`Durability::Durable`].
+        ///
+        #[doc = setter_example!(options)]
+        /// let log = options.durability(Durability::Written).open_in(disk.root())?;
+        /// log.append([Record::new("42")]).wait()?; // does not wait for the disk
+        /// assert_eq!((log.log_end_offset(), log.durable_offset()), (1, 0));
+        #[doc = example!(end)]
         durability: Durability => settings.durability;
 
         /// The level that a record needs before a reader returns it.
         ///
         /// The default is [`Durability::Durable`]: a record that was returned is never lost.
+        ///
+        #[doc = setter_example!(options)]
+        /// let log = options.read_level(Durability::Written).open_in(disk.root())?;
+        /// log.append_with(Durability::Written, [Record::new("42")]).wait()?;
+        /// assert_eq!(log.read(0).next().unwrap()?.len(), 1);
+        /// assert_eq!(log.durable_offset(), 0); // reading has not caused a sync
+        #[doc = example!(end)]
         read_level: Durability => settings.read_level;
 
         /// Limits the disk space of the log, in bytes.
@@ -177,6 +239,11 @@ impl PartitionOptions {
         /// fail with [`NoSpace`](ErrorKind::NoSpace).
         ///
         /// The log takes 20 KiB more for its metadata.
+        ///
+        #[doc = setter_example!(disk)]
+        /// let log = Partition::options().disk_bytes_max(100_000).open_in(disk.root())?;
+        /// assert_eq!(log.append([Record::new(&[0; 200_000])]).wait().unwrap_err().kind(), ErrorKind::NoSpace);
+        #[doc = example!(end)]
         disk_bytes_max: u64 => shared.limits.disk_bytes_max;
 
         /// How many bytes may wait for a sync.
@@ -184,21 +251,45 @@ impl PartitionOptions {
         /// The default is 512 MiB.
         ///
         /// Above this limit, an append waits for the disk, whatever its durability is.
+        ///
+        #[doc = setter_example!(options)]
+        /// let log = options.unsynced_bytes_max(4096).durability(Durability::Written).open_in(disk.root())?;
+        /// log.append([Record::new(&[0; 10_000])]).wait()?;
+        /// log.append([Record::new(&[0; 10_000])]).wait()?; // waits until the first record is synced
+        /// assert_eq!(log.durable_offset(), 1);
+        #[doc = example!(end)]
         unsynced_bytes_max: u64 => shared.limits.unsynced_bytes_max;
 
         /// How files are written.
         ///
         /// The default is [`WriteMode::Automatic`]. [`PartitionOptions::open_in`] ignores this option, and uses the mode of the directory.
+        ///
+        #[doc = setter_example!(path)]
+        /// // Slower, but the process survives if another program truncates a file.
+        /// let log = Partition::options().write_mode(WriteMode::SystemCalls).open(&path)?;
+        #[doc = example!(end)]
         write_mode: WriteMode => shared.write_mode;
 
         /// Whether background threads do delayed work, such as syncs and retention.
         ///
         /// The default is [`Maintenance::Background`]: two threads at most.
+        ///
+        #[doc = setter_example!(disk)]
+        /// let log = Partition::options().maintenance(Maintenance::Manual).open_in(disk.root())?;
+        /// log.maintain()?; // in the main loop of the program
+        #[doc = example!(end)]
         maintenance: Maintenance => shared.maintenance;
 
         /// The source of time.
         ///
         /// The default is the clock of the system.
+        ///
+        #[doc = setter_example!(disk)]
+        /// let noon = Timestamp::from_millis(12 * 3_600_000);
+        /// let log = Partition::options().clock(Clock::manual(noon)).open_in(disk.root())?;
+        /// log.append([Record::new("42")]).wait()?;
+        /// assert_eq!(log.read(0).next().unwrap()?.iter().next().unwrap().timestamp(), noon);
+        #[doc = example!(end)]
         clock: Clock => shared.clock;
 
         /// Makes all random numbers the same in each run.
@@ -206,10 +297,21 @@ impl PartitionOptions {
         /// The default is another seed for each partition.
         ///
         /// This is for simulations. Files with the same random numbers can be confused.
+        ///
+        #[doc = setter_example!()]
+        /// // One number repeats a whole simulation.
+        /// let seed = 4711;
+        /// let log = Partition::options().seed(seed).open_in(SimDisk::new(seed).root())?;
+        #[doc = example!(end)]
         seed: u64 => shared.seed;
     }
 
     /// Opens the partition at `path`, and creates the directory if it is missing.
+    ///
+    #[doc = example!(path)]
+    /// let log = Partition::options().durability(Durability::Written).open(&path)?;
+    /// assert!(path.is_dir());
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As for [`Partition::open`].
@@ -224,6 +326,13 @@ impl PartitionOptions {
 
     /// Opens the partition in a [`Directory`], for example on a simulated disk.
     ///
+    #[doc = example!()]
+    /// let disk = SimDisk::new(1);
+    /// Partition::options().open_in(disk.root())?.append([Record::new("42")]).wait()?;
+    /// let restarted = Partition::options().open_in(disk.after_power_cut().root())?;
+    /// assert_eq!(restarted.log_end_offset(), 1);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// As for [`Partition::open`].
     pub fn open_in(self, directory: Arc<dyn Directory>) -> Result<Partition> {
@@ -233,6 +342,13 @@ impl PartitionOptions {
     }
 
     /// Opens the partition in the directory at `path` for reading.
+    ///
+    #[doc = example!(path)]
+    /// let writer = Partition::open(&path)?;
+    /// writer.append_with(Durability::Written, [Record::new("42")]).wait()?;
+    /// let viewer = Partition::options().read_level(Durability::Written).open_read_only(&path)?;
+    /// assert_eq!(viewer.read(0).next().unwrap()?.len(), 1);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As for [`Partition::open_read_only`].

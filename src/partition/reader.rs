@@ -17,6 +17,14 @@ impl Partition {
     ///
     /// The first record has this offset, or the next one that exists.
     ///
+    #[doc = example!(abc)]
+    /// let mut text: Vec<u8> = Vec::new();
+    /// for records in log.read(1) {
+    ///     text.extend(records?.iter().flat_map(|record| record.value()));
+    /// }
+    /// assert_eq!(text, b"bc");
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// By the reader:
     /// - `OutOfRange`: the record at `from` was deleted, or `from` is beyond the end of the log. In a log that is compacted by key, also if the
@@ -34,6 +42,11 @@ impl Partition {
     }
 
     /// The last record that a reader sees. `None`: there is none.
+    ///
+    #[doc = example!(abc)]
+    /// let last = log.last_record()?.expect("the log is not empty");
+    /// assert!(last.iter().map(|record| record.value()).eq([b"c"]));
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As for [`Partition::read`].
@@ -58,6 +71,12 @@ impl Partition {
     /// Returns `None` if there is no such record.
     ///
     /// Timestamps need not be in order.
+    ///
+    #[doc = example!(log)]
+    /// log.append([10, 20, 30].map(|millis| Record::new("tick").timestamp(Timestamp::from_millis(millis)))).wait()?;
+    /// assert_eq!(log.offset_for_time(Timestamp::from_millis(15))?, Some(1));
+    /// assert_eq!(log.offset_for_time(Timestamp::from_millis(31))?, None);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// As for [`Partition::read`].
@@ -135,15 +154,32 @@ impl Reader {
         /// Ends before the record with the offset `until`.
         ///
         /// The default is the end of the log.
+        ///
+        #[doc = setter_example!(abc)]
+        /// let records = log.read(0).until(2).collect::<Result<Vec<_>>>()?;
+        /// assert!(records.iter().flatten().map(|record| record.value()).eq([b"a", b"b"]));
+        #[doc = example!(end)]
         until: u64 => until;
 
         /// The level that a record needs before this reader returns it.
         ///
         /// The default is the `read_level` of the options.
+        ///
+        #[doc = setter_example!(log)]
+        /// log.append_with(Durability::Written, [Record::new("42")]).wait()?;
+        /// assert_eq!(log.read(0).level(Durability::Written).next().unwrap()?.len(), 1);
+        /// assert_eq!(log.durable_offset(), 0); // reading has not caused a sync
+        #[doc = example!(end)]
         level: Durability => level;
     }
 
     /// The offset that the reader reads next.
+    ///
+    #[doc = example!(abc)]
+    /// let mut reader = log.read(0);
+    /// while reader.next().transpose()?.is_some() {}
+    /// assert_eq!(reader.position(), 3);
+    #[doc = example!(end)]
     pub fn position(&self) -> u64 {
         self.position
     }
@@ -151,6 +187,13 @@ impl Reader {
     /// Moves the reader to the offset `position`.
     ///
     /// After an error, this makes the reader usable again.
+    ///
+    #[doc = example!(abc)]
+    /// let mut reader = log.read(99);
+    /// assert_eq!(reader.next().unwrap().unwrap_err().kind(), ErrorKind::OutOfRange);
+    /// reader.seek(2);
+    /// assert_eq!(reader.next().unwrap()?.len(), 1);
+    #[doc = example!(end)]
     pub fn seek(&mut self, position: u64) {
         let _ = self.inner.refresh();
         let truncations = self.inner.cuts.read().count;

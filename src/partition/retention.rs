@@ -7,12 +7,15 @@ use std::time::Duration;
 ///
 /// Whole segments are deleted, the oldest first. This happens in all partitions that were used since the program started.
 ///
-/// ```
-/// use annals::{Partition, Retention};
-/// use std::time::Duration;
-///
-/// let options = Partition::options().retention(Retention::Age(Duration::from_secs(7 * 86_400)));
-/// ```
+#[doc = example!(options)]
+/// let hour = Duration::from_secs(3600);
+/// let log = options.retention(Retention::Age(hour)).segment_age_max(hour).open_in(disk.root())?;
+/// log.append([Record::new("old")]).wait()?;
+/// clock.advance(2 * hour);
+/// log.append([Record::new("new")]).wait()?;
+/// log.maintain()?;
+/// assert_eq!(log.log_start_offset(), 1);
+#[doc = example!(end)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Retention {
     /// Nothing is deleted.
@@ -34,6 +37,12 @@ pub enum Retention {
 
 impl Retention {
     /// The age at which records are deleted, if there is one.
+    ///
+    #[doc = example!()]
+    /// let day = Duration::from_secs(86_400);
+    /// assert_eq!(Retention::AgeOrBytes(day, 1 << 30).age(), Some(day));
+    /// assert_eq!(Retention::Forever.age(), None);
+    #[doc = example!(end)]
     pub fn age(self) -> Option<Duration> {
         match self {
             Self::Age(age) | Self::AgeOrBytes(age, _) => Some(age),
@@ -42,6 +51,11 @@ impl Retention {
     }
 
     /// The size in bytes that the log keeps at least, if there is one.
+    ///
+    #[doc = example!()]
+    /// assert_eq!(Retention::Bytes(1 << 30).bytes(), Some(1 << 30));
+    /// assert_eq!(Retention::Forever.bytes(), None);
+    #[doc = example!(end)]
     pub fn bytes(self) -> Option<u64> {
         match self {
             Self::Bytes(bytes) | Self::AgeOrBytes(_, bytes) => Some(bytes),

@@ -101,6 +101,10 @@ impl fmt::Debug for Batch {
 
 impl Batch {
     /// An empty batch.
+    ///
+    #[doc = example!()]
+    /// assert!(Batch::new().is_empty());
+    #[doc = example!(end)]
     pub fn new() -> Self {
         Self::default()
     }
@@ -109,6 +113,14 @@ impl Batch {
     ///
     /// Records without a timestamp get the time at which the batch is appended. If only some records have a timestamp, the append fails
     /// with `InvalidInput`.
+    ///
+    #[doc = example!(log)]
+    /// let mut batch = Batch::new();
+    /// for number in 0..100 {
+    ///     batch.push(&Record::new(&number.to_string())); // the batch copies the bytes
+    /// }
+    /// assert_eq!(log.append_batch(&mut batch).wait()?.next_offset(), 100);
+    #[doc = example!(end)]
     #[inline]
     pub fn push(&mut self, record: &Record<'_>) {
         if record.timestamp.is_none() {
@@ -169,16 +181,36 @@ impl Batch {
     }
 
     /// The number of records.
+    ///
+    #[doc = example!()]
+    /// let mut batch = Batch::new();
+    /// batch.push(&Record::new("many bytes, one record"));
+    /// assert_eq!(batch.len(), 1);
+    #[doc = example!(end)]
     pub fn len(&self) -> usize {
         self.count
     }
 
     /// Whether the batch has no records.
+    ///
+    #[doc = example!(log)]
+    /// let mut batch = Batch::new();
+    /// batch.push(&Record::new("42"));
+    /// log.append_batch(&mut batch).wait()?;
+    /// assert!(batch.is_empty());
+    #[doc = example!(end)]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
     /// Removes all records, and keeps the memory.
+    ///
+    #[doc = example!()]
+    /// let mut batch = Batch::new();
+    /// batch.push(&Record::new("cancelled"));
+    /// batch.clear();
+    /// assert!(batch.is_empty());
+    #[doc = example!(end)]
     pub fn clear(&mut self) {
         (self.end, self.count, self.untimed, self.lacks_keys) = (FRAME_LEN + BATCH_HEADER_LEN, 0, 0, false);
     }

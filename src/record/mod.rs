@@ -20,6 +20,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// The source of the timestamps of stored records.
+///
+#[doc = example!(options)]
+/// let log = options.timestamps(TimestampSource::Append).open_in(disk.root())?;
+/// log.append([Record::new("42").timestamp(Timestamp::from_millis(-1))]).wait()?;
+/// let records = log.read(0).next().unwrap()?;
+/// assert_eq!(records.iter().next().unwrap().timestamp(), clock.timestamp());
+#[doc = example!(end)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TimestampSource {
     /// The record's own timestamp, or the time at which it was sent.
@@ -31,6 +38,11 @@ pub enum TimestampSource {
 }
 
 /// A partition of a topic, by name and number.
+///
+#[doc = example!()]
+/// let partition = TopicPartition::from(("orders", 2));
+/// assert_eq!(partition.to_string(), "orders-2");
+#[doc = example!(end)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicPartition {
     /// The name of the topic. Empty for a partition that belongs to none.
@@ -55,6 +67,10 @@ impl fmt::Display for TopicPartition {
 /// A name and a value that are stored with a record.
 ///
 /// A record can have several headers of one name.
+///
+#[doc = example!(record)]
+/// assert_eq!(record.headers().next(), Some(Header { name: "type", value: Some(b"paid") }));
+#[doc = example!(end)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header<'a> {
     /// The name of the header.
@@ -65,6 +81,10 @@ pub struct Header<'a> {
 
 impl<'a> Header<'a> {
     /// A header with a value.
+    ///
+    #[doc = example!()]
+    /// assert_eq!(Header::new("type", "paid").value, Some(&b"paid"[..]));
+    #[doc = example!(end)]
     pub fn new(name: &'a str, value: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
         Self { name, value: Some(value.as_ref()) }
     }
@@ -72,12 +92,11 @@ impl<'a> Header<'a> {
 
 /// A record to be stored. It borrows its parts.
 ///
-/// ```
-/// use annals::{Header, Record, Timestamp};
-///
+#[doc = example!()]
 /// let headers = [Header::new("type", "booked")];
 /// let record = Record::new("42 seats").key("AA 1141").headers(&headers).timestamp(Timestamp::from_millis(0));
-/// ```
+/// assert_eq!(record.key, Some(&b"AA 1141"[..]));
+#[doc = example!(end)]
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Record<'a> {
@@ -93,6 +112,11 @@ pub struct Record<'a> {
 
 impl<'a> Record<'a> {
     /// A record with a value, without key, headers and timestamp.
+    ///
+    #[doc = example!()]
+    /// assert_eq!(Record::new("text").value, Some(&b"text"[..]));
+    /// assert_eq!(Record::new(&42_u16.to_be_bytes()).value, Some(&[0, 42][..]));
+    #[doc = example!(end)]
     pub fn new(value: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
         Self { value: Some(value.as_ref()), ..Self::tombstone() }
     }
@@ -100,17 +124,36 @@ impl<'a> Record<'a> {
     /// A record without a value, which deletes its key.
     ///
     /// See [`Compaction`](crate::Compaction) and [`Table`](crate::Table).
+    ///
+    #[doc = example!(table)]
+    /// prices.partition(0)?.append([Record::tombstone().key("apple")]).wait()?;
+    /// assert_eq!(Table::open(&prices)?.latest("apple"), None);
+    #[doc = example!(end)]
     pub fn tombstone() -> Self {
         Self { key: None, value: None, headers: &[], timestamp: None }
     }
 
     /// Sets the key, which chooses the partition of the record.
+    ///
+    #[doc = example!(broker)]
+    /// let orders = broker.create_topic("orders", TopicOptions::new().partitions(8))?;
+    /// let producer = broker.producer().build()?;
+    /// let placed = producer.send(&orders, Record::new("placed").key("alice"))?.wait()?;
+    /// let paid = producer.send(&orders, Record::new("paid").key("alice"))?.wait()?;
+    /// assert_eq!(placed.partition(), paid.partition());
+    #[doc = example!(end)]
     #[must_use]
     pub fn key(self, key: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
         Self { key: Some(key.as_ref()), ..self }
     }
 
     /// Sets the headers: names and values that are stored with the record.
+    ///
+    #[doc = example!(log)]
+    /// log.append([Record::new("{}").headers(&[Header::new("format", "json")])]).wait()?;
+    /// let records = log.read(0).next().unwrap()?;
+    /// assert_eq!(records.iter().next().unwrap().header("format"), Some(&b"json"[..]));
+    #[doc = example!(end)]
     #[must_use]
     pub fn headers(self, headers: &'a [Header<'a>]) -> Self {
         Self { headers, ..self }
@@ -119,6 +162,12 @@ impl<'a> Record<'a> {
     /// Sets the time of the event.
     ///
     /// The default is the time at which the record is sent.
+    ///
+    #[doc = example!(log)]
+    /// let departure = Timestamp::from_millis(1_357_017_300_000);
+    /// log.append([Record::new("UA 1545").timestamp(departure)]).wait()?;
+    /// assert_eq!(log.offset_for_time(departure)?, Some(0));
+    #[doc = example!(end)]
     #[must_use]
     pub fn timestamp(self, timestamp: Timestamp) -> Self {
         Self { timestamp: Some(timestamp), ..self }
@@ -128,6 +177,14 @@ impl<'a> Record<'a> {
 /// Records that were read, in the order of their offsets.
 ///
 /// They share the memory into which they were read. So a clone is cheap, and all of this memory stays in use until the last clone is dropped.
+///
+#[doc = example!(consumer)]
+/// let mut text: Vec<u8> = Vec::new();
+/// for record in &consumer.poll(Duration::ZERO)? {
+///     text.extend(record.value());
+/// }
+/// assert_eq!(text, b"abc");
+#[doc = example!(end)]
 #[derive(Clone, Default)]
 pub struct Records {
     chunks: Vec<Chunk>,
@@ -170,16 +227,30 @@ impl Records {
     }
 
     /// The number of records.
+    ///
+    #[doc = example!(consumer)]
+    /// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 3);
+    #[doc = example!(end)]
     pub fn len(&self) -> usize {
         self.chunks.iter().map(|chunk| chunk.range.len()).sum()
     }
 
     /// Whether there are no records.
+    ///
+    #[doc = example!(consumer)]
+    /// assert!(!consumer.poll(Duration::ZERO)?.is_empty());
+    /// assert!(consumer.poll(Duration::ZERO)?.is_empty());
+    #[doc = example!(end)]
     pub fn is_empty(&self) -> bool {
         self.chunks.iter().all(|chunk| chunk.range.is_empty())
     }
 
     /// Iterates over the records in order, one partition after the other.
+    ///
+    #[doc = example!(consumer)]
+    /// let records = consumer.poll(Duration::ZERO)?;
+    /// assert!(records.iter().map(|record| record.value()).eq([b"a", b"b", b"c"]));
+    #[doc = example!(end)]
     pub fn iter(&self) -> Iter<'_> {
         self.into_iter()
     }
@@ -243,6 +314,10 @@ impl<'a> IntoIterator for &'a Records {
 }
 
 /// An iterator over [`Records`].
+///
+#[doc = example!(consumer)]
+/// assert_eq!(consumer.poll(Duration::ZERO)?.iter().skip(1).len(), 2);
+#[doc = example!(end)]
 #[derive(Clone)]
 pub struct Iter<'a> {
     chunks: std::slice::Iter<'a, Chunk>,
@@ -282,6 +357,10 @@ impl fmt::Debug for Iter<'_> {
 }
 
 /// A record that was read. It borrows from its [`Records`].
+///
+#[doc = example!(record)]
+/// assert_eq!((record.offset(), record.value()), (0, &b"42"[..]));
+#[doc = example!(end)]
 #[derive(Clone, Copy)]
 pub struct RecordRef<'a> {
     batches: &'a Batches,
@@ -290,51 +369,94 @@ pub struct RecordRef<'a> {
 
 impl<'a> RecordRef<'a> {
     /// The name of the topic. Empty if the partition belongs to none.
+    ///
+    #[doc = example!(record)]
+    /// assert_eq!(record.topic(), "orders");
+    #[doc = example!(end)]
     pub fn topic(&self) -> &'a str {
         &self.batches.partition.topic
     }
 
     /// The number of the partition.
+    ///
+    #[doc = example!(record)]
+    /// assert_eq!(record.partition(), orders.partition_for_key(b"alice"));
+    #[doc = example!(end)]
     pub fn partition(&self) -> u32 {
         self.batches.partition.partition
     }
 
     /// Topic and partition together, as other calls take them.
+    ///
+    #[doc = example!(consumer)]
+    /// let records = consumer.poll(Duration::ZERO)?;
+    /// let failed = records.iter().last().unwrap();
+    /// consumer.seek(failed.topic_partition().clone(), failed.offset())?; // try this record again
+    /// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 1);
+    #[doc = example!(end)]
     pub fn topic_partition(&self) -> &'a TopicPartition {
         &self.batches.partition
     }
 
     /// The number of the record in its partition.
+    ///
+    #[doc = example!(consumer)]
+    /// assert!(consumer.poll(Duration::ZERO)?.iter().map(|record| record.offset()).eq([0, 1, 2]));
+    #[doc = example!(end)]
     #[inline]
     pub fn offset(&self) -> u64 {
         self.entry.offset
     }
 
     /// The time of the event or of the append: see [`TimestampSource`].
+    ///
+    #[doc = example!(log)]
+    /// log.append([Record::new("42").timestamp(Timestamp::from_millis(7))]).wait()?;
+    /// let records = log.read(0).next().unwrap()?;
+    /// assert_eq!(records.iter().next().unwrap().timestamp().as_millis(), 7);
+    #[doc = example!(end)]
     #[inline]
     pub fn timestamp(&self) -> Timestamp {
         self.entry.timestamp
     }
 
     /// The key. An empty key is a key.
+    ///
+    #[doc = example!(record)]
+    /// assert_eq!(record.key(), Some(&b"alice"[..]));
+    #[doc = example!(end)]
     #[inline]
     pub fn key(&self) -> Option<&'a [u8]> {
         self.entry.key.of(&self.batches.buffer)
     }
 
     /// The value. It is empty for a tombstone.
+    ///
+    #[doc = example!(record)]
+    /// assert_eq!(str::from_utf8(record.value())?.parse::<u32>()?, 42);
+    #[doc = example!(end)]
     #[inline]
     pub fn value(&self) -> &'a [u8] {
         self.entry.value.of(&self.batches.buffer).unwrap_or_default()
     }
 
     /// Whether the record has no value. An empty value is a value.
+    ///
+    #[doc = example!(log)]
+    /// log.append([Record::tombstone(), Record::new("")]).wait()?;
+    /// let records = log.read(0).next().unwrap()?;
+    /// assert!(records.iter().map(|record| record.is_tombstone()).eq([true, false]));
+    #[doc = example!(end)]
     #[inline]
     pub fn is_tombstone(&self) -> bool {
         self.entry.value.of(&self.batches.buffer).is_none()
     }
 
     /// The headers in the order in which they were given.
+    ///
+    #[doc = example!(record)]
+    /// assert!(record.headers().eq([Header::new("type", "paid")]));
+    #[doc = example!(end)]
     pub fn headers(&self) -> impl Iterator<Item = Header<'a>> + use<'a> {
         headers(&self.batches.buffer, self.entry.value.end())
     }
@@ -342,6 +464,11 @@ impl<'a> RecordRef<'a> {
     /// The value of the last header with this name.
     ///
     /// `None`: there is none, or it has no value.
+    ///
+    #[doc = example!(record)]
+    /// assert_eq!(record.header("type"), Some(&b"paid"[..]));
+    /// assert_eq!(record.header("trace"), None);
+    #[doc = example!(end)]
     pub fn header(&self, name: &str) -> Option<&'a [u8]> {
         self.headers().filter(|header| header.name == name).last()?.value
     }

@@ -72,6 +72,11 @@ const CHECKPOINT_SEGMENT_BYTES_MAX: u64 = 16 << 20;
 const CHECKPOINT_BATCH_BYTES_MAX: u32 = 64 << 20;
 
 /// The options of a process, from [`Broker::process`].
+///
+#[doc = example!(process)]
+/// let options = broker.process("count").from(["orders"]).checkpoint_every(Duration::from_secs(1));
+/// assert_eq!(options.build(count)?.poll(Duration::ZERO)?, 3);
+#[doc = example!(end)]
 #[derive(Clone, Debug)]
 pub struct ProcessOptions {
     broker: Broker,
@@ -88,6 +93,12 @@ impl Broker {
     /// See [`streams`](crate::streams).
     ///
     /// `name` is the name of its group. Its checkpoints are in the topic `NAME-checkpoints`.
+    ///
+    #[doc = example!(process)]
+    /// let mut process = broker.process("count").from(["orders"]).build(count)?;
+    /// assert_eq!(process.poll(Duration::ZERO)?, 3);
+    /// assert!(broker.topic("count-checkpoints").is_ok());
+    #[doc = example!(end)]
     pub fn process(&self, name: impl Into<String>) -> ProcessOptions {
         let checkpoint_every = Duration::from_millis(100);
         ProcessOptions { broker: self.clone(), name: name.into(), inputs: Vec::new(), memory: None, checkpoint_every }
@@ -101,6 +112,13 @@ impl ProcessOptions {
     ///
     /// The topics need the same number of partitions, so that a key has the same partition in each. To join a stream with a table, read
     /// both: keep the last record of the table in the state, and use it for the records of the stream.
+    ///
+    #[doc = example!(process)]
+    /// broker.create_topic("refunds", TopicOptions::new())?.partition(0)?.append([Record::new("d")]).wait()?;
+    /// let mut process = broker.process("count").from(["orders", "refunds"]).build(count)?;
+    /// while process.poll(Duration::ZERO)? > 0 {}
+    /// assert_eq!(counts.partition(0)?.log_end_offset(), 4);
+    #[doc = example!(end)]
     #[must_use]
     pub fn from<N: Into<String>>(mut self, topics: impl IntoIterator<Item = N>) -> Self {
         self.inputs = topics.into_iter().map(Into::into).collect();
@@ -115,6 +133,12 @@ impl ProcessOptions {
         /// This is faster for windows of minutes or hours. It works for one input topic, and if the state depends on nothing but these records.
         /// Choose a longer time than the window, by as much as a record can be late. A state can be forgotten when its key had no record for so
         /// long.
+        ///
+        #[doc = setter_example!(topic)]
+        /// // The window is a minute long, and a record can be 10 seconds late.
+        /// let options = broker.process("rate").from(["orders"]).replay(Duration::from_secs(70));
+        /// let process = options.build(|recent: &mut Sliding<()>, order, _| recent.push(order.timestamp(), ()))?;
+        #[doc = example!(end)]
         replay: Duration => memory;
 
         /// How long results wait for a checkpoint.
@@ -123,6 +147,11 @@ impl ProcessOptions {
         ///
         /// Each checkpoint syncs one file for each partition that was read, and one for each that got results. After a crash, the work since the
         /// last one is done again.
+        ///
+        #[doc = setter_example!(broker)]
+        /// // Fewer syncs, for results that may be five seconds late.
+        /// let options = broker.process("report").from(["orders"]).checkpoint_every(Duration::from_secs(5));
+        #[doc = example!(end)]
         #[doc(alias = "commit.interval.ms")]
         checkpoint_every: Duration => checkpoint_every;
     }
@@ -130,6 +159,17 @@ impl ProcessOptions {
     /// Builds a process that calls `step` for each record, with its key's state.
     ///
     /// Records without a key share one state for each partition.
+    ///
+    #[doc = example!(orders)]
+    /// let mut seen = Vec::new();
+    /// let mut process = broker.process("sum").from(["orders"]).build(|bytes: &mut u64, order, _| {
+    ///     *bytes += order.value().len() as u64;
+    ///     seen.push(*bytes);
+    /// })?;
+    /// process.poll(Duration::ZERO)?;
+    /// process.close()?;
+    /// assert_eq!(seen, [1, 2, 3]);
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// - `InvalidInput`: there is no input topic, or there are several and `replay` is set. The input topics have different numbers of
@@ -242,6 +282,16 @@ impl<'f, S> Steps<'f, S> {
 ///
 /// Each call of [`poll`](Self::poll) handles some records, so the program decides how long the process runs, and in which thread. A process
 /// that is not polled keeps its partitions. Dropping it is safe at any moment: the next process does again what it had not saved.
+///
+#[doc = example!(process)]
+/// let mut first = broker.process("count").from(["orders"]).build(count)?;
+/// first.poll(Duration::ZERO)?;
+/// drop(first); // as in a crash
+///
+/// let mut second = broker.process("count").from(["orders"]).build(count)?;
+/// while second.poll(Duration::ZERO)? > 0 {}
+/// assert_eq!(counts.partition(0)?.log_end_offset(), 3);
+#[doc = example!(end)]
 pub struct Process<'f, S> {
     options: ProcessOptions,
     steps: Steps<'f, S>,
@@ -307,6 +357,12 @@ impl<'f, S: State> Process<'f, S> {
     ///
     /// If it returns 0, all results so far are sent.
     ///
+    #[doc = example!(process)]
+    /// let mut process = broker.process("count").from(["orders"]).build(count)?;
+    /// while process.poll(Duration::ZERO)? > 0 {}
+    /// assert_eq!(counts.partition(0)?.log_end_offset(), 3);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// As [`Consumer::poll`] and [`Partition::append`](crate::Partition::append), and the errors of [`Output::send`]. The next call goes on at
     /// the last checkpoint.
@@ -353,6 +409,13 @@ impl<'f, S: State> Process<'f, S> {
 
     /// Stores a last checkpoint, sends the results, and leaves the group.
     ///
+    #[doc = example!(process)]
+    /// let mut process = broker.process("count").from(["orders"]).build(count)?;
+    /// process.poll(Duration::ZERO)?;
+    /// process.close()?;
+    /// assert_eq!(counts.partition(0)?.log_end_offset(), 3);
+    #[doc = example!(end)]
+    ///
     /// # Errors
     /// As [`poll`](Self::poll). Nothing is lost: the next process of this name goes on at an earlier checkpoint.
     pub fn close(self) -> Result<()> {
@@ -394,11 +457,26 @@ pub struct TestDriver<'f, S> {
 
 impl<'f, S: State> TestDriver<'f, S> {
     /// Creates a driver for the function that [`ProcessOptions::build`] would get.
+    ///
+    #[doc = example!()]
+    /// let mut test = TestDriver::new(|orders: &mut u64, _, _| *orders += 1);
+    /// test.send("orders", &Record::new("a book").key("alice"));
+    /// assert_eq!(test.state("alice"), Some(&1));
+    #[doc = example!(end)]
     pub fn new(step: impl FnMut(&mut S, &RecordRef<'_>, &mut Output<'_>) + Send + 'f) -> Self {
         Self { steps: Steps::new(step), states: States::new(None), next_offset: 0, last_time: Timestamp::default() }
     }
 
     /// Also calls `action` when time passes a multiple of `interval`, as [`Process::on_time`] does.
+    ///
+    #[doc = example!(seconds)]
+    /// let test = TestDriver::new(|clicks: &mut u64, _, _| *clicks += 1);
+    /// let mut test = test.on_time(Duration::from_secs(60), |_, clicks, _, output| {
+    ///     output.send("totals", &Record::new(&clicks.to_string()));
+    /// });
+    /// assert!(test.send("clicks", &Record::new("home").key("alice").timestamp(second(10))).is_empty());
+    /// assert_eq!(test.send("clicks", &Record::new("cart").key("alice").timestamp(second(70))).len(), 1);
+    #[doc = example!(end)]
     #[must_use]
     pub fn on_time(self, interval: Duration, action: impl FnMut(&[u8], &mut S, Timestamp, &mut Output<'_>) + Send + 'f) -> Self {
         Self { steps: self.steps.on_time(interval, action), ..self }
@@ -407,6 +485,11 @@ impl<'f, S: State> TestDriver<'f, S> {
     /// Calls the function with a record of `topic`, and returns the results.
     ///
     /// Without a timestamp, the record has the one of the record before.
+    ///
+    #[doc = example!(count)]
+    /// let sent = TestDriver::new(count).send("orders", &Record::new("a book").key("alice"));
+    /// assert_eq!(sent[0].value, Some(b"1".to_vec()));
+    #[doc = example!(end)]
     pub fn send(&mut self, topic: &str, record: &Record<'_>) -> Vec<TestOutput> {
         let (mut batch, mut sent) = (Batch::new(), Vec::new());
         let time = record.timestamp.unwrap_or(self.last_time);
@@ -423,6 +506,12 @@ impl<'f, S: State> TestDriver<'f, S> {
     }
 
     /// The state of a key. `None`: there was no record with this key.
+    ///
+    #[doc = example!(count)]
+    /// let mut test = TestDriver::new(count);
+    /// test.send("orders", &Record::new("a book").key("alice"));
+    /// assert_eq!((test.state("alice"), test.state("bob")), (Some(&1), None));
+    #[doc = example!(end)]
     pub fn state(&self, key: &(impl AsRef<[u8]> + ?Sized)) -> Option<&S> {
         self.states.get(key.as_ref())
     }

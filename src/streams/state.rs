@@ -174,12 +174,26 @@ pub struct Sliding<T> {
 
 impl<T> Sliding<T> {
     /// Adds a value. Its time may be earlier than that of other values.
+    ///
+    #[doc = example!(seconds)]
+    /// let mut payments = Sliding::default();
+    /// payments.push(second(40), 200);
+    /// payments.push(second(10), 700); // arrives late
+    /// assert!(payments.last(Duration::from_secs(60), second(50)).eq(&[700, 200]));
+    #[doc = example!(end)]
     pub fn push(&mut self, time: Timestamp, value: T) {
         let index = self.values.iter().rposition(|(other, _)| *other <= time).map_or(0, |before| before + 1);
         self.values.insert(index, (time, value));
     }
 
     /// Returns the values of the last `length` up to `now`, and forgets older ones.
+    ///
+    #[doc = example!(seconds)]
+    /// let mut payments = Sliding::default();
+    /// payments.push(second(0), 700);
+    /// payments.push(second(40), 200);
+    /// assert!(payments.last(Duration::from_secs(60), second(70)).eq(&[200]));
+    #[doc = example!(end)]
     pub fn last(&mut self, length: Duration, now: Timestamp) -> impl Iterator<Item = &T> {
         let from = now - length;
         while self.values.front().is_some_and(|(time, _)| *time <= from) {
@@ -190,6 +204,21 @@ impl<T> Sliding<T> {
 }
 
 /// A summary of values, which [`Windows`] keeps for each window.
+///
+#[doc = example!()]
+/// #[derive(Default)]
+/// struct Largest(u64);
+///
+/// impl Aggregate for Largest {
+///     fn merge(&mut self, other: Self) {
+///         self.0 = self.0.max(other.0);
+///     }
+/// }
+///
+/// let mut largest = Largest(7);
+/// largest.merge(Largest(9));
+/// assert_eq!(largest.0, 9);
+#[doc = example!(end)]
 pub trait Aggregate: Default {
     /// Adds the values of `other`.
     ///
@@ -198,6 +227,12 @@ pub trait Aggregate: Default {
 }
 
 /// Count, sum, smallest and largest of some numbers.
+///
+#[doc = example!()]
+/// let mut delays = Summary::default();
+/// [5.0, 1.0, 9.0].into_iter().for_each(|minutes| delays.add(minutes));
+/// assert_eq!(delays, Summary { count: 3, sum: 15.0, min: 1.0, max: 9.0 });
+#[doc = example!(end)]
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Summary {
     /// How many numbers there are.
@@ -212,11 +247,22 @@ pub struct Summary {
 
 impl Summary {
     /// Adds a number.
+    ///
+    #[doc = example!()]
+    /// let mut delays = Summary::default();
+    /// delays.add(5.0);
+    /// assert_eq!((delays.count, delays.max), (1, 5.0));
+    #[doc = example!(end)]
     pub fn add(&mut self, number: f64) {
         self.merge(Self { count: 1, sum: number, min: number, max: number });
     }
 
     /// The average of the numbers. `None`: there are none.
+    ///
+    #[doc = example!()]
+    /// assert_eq!(Summary { count: 2, sum: 12.0, min: 5.0, max: 7.0 }.mean(), Some(6.0));
+    /// assert_eq!(Summary::default().mean(), None);
+    #[doc = example!(end)]
     pub fn mean(&self) -> Option<f64> {
         (self.count > 0).then(|| self.sum / self.count as f64)
     }
@@ -272,6 +318,12 @@ pub struct Windows<A> {
 }
 
 /// A window of time with its aggregate.
+///
+#[doc = example!(seconds)]
+/// let mut clicks = Windows::<u64>::default();
+/// *clicks.tumbling(Duration::from_secs(60), second(70)) += 1;
+/// assert_eq!(clicks.iter().next(), Some(&Window { start: second(60), end: second(120), aggregate: 1 }));
+#[doc = example!(end)]
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Window<A> {
     /// The first moment of the window.
@@ -286,6 +338,14 @@ impl<A: Aggregate> Windows<A> {
     /// The aggregate of the window of this `length` that contains `time`.
     ///
     /// Windows begin at multiples of their length since 1970.
+    ///
+    #[doc = example!(seconds)]
+    /// let mut clicks = Windows::<u64>::default();
+    /// for time in [10, 50, 70] {
+    ///     *clicks.tumbling(Duration::from_secs(60), second(time)) += 1;
+    /// }
+    /// assert!(clicks.iter().map(|minute| minute.aggregate).eq([2, 1]));
+    #[doc = example!(end)]
     pub fn tumbling(&mut self, length: Duration, time: Timestamp) -> &mut A {
         let length = millis(length).max(1);
         let start = time.as_millis().div_euclid(length).saturating_mul(length);
@@ -297,6 +357,14 @@ impl<A: Aggregate> Windows<A> {
     /// A session ends when no record has come for `pause`.
     ///
     /// A record that arrives late can join two sessions.
+    ///
+    #[doc = example!(seconds)]
+    /// let mut visits = Windows::<u64>::default();
+    /// for time in [0, 50, 100, 500] {
+    ///     *visits.session(Duration::from_secs(60), second(time)) += 1;
+    /// }
+    /// assert!(visits.iter().map(|visit| visit.aggregate).eq([3, 1]));
+    #[doc = example!(end)]
     pub fn session(&mut self, pause: Duration, time: Timestamp) -> &mut A {
         let (time, pause) = (time.as_millis(), millis(pause).max(1));
         // A session ends one pause behind its last record.
@@ -326,12 +394,26 @@ impl<A: Aggregate> Windows<A> {
     ///
     /// A record that comes later begins its window again, and this returns it once more, with the late records alone. To wait a minute for
     /// them, call this each minute with `now - Duration::from_secs(60)`.
+    ///
+    #[doc = example!(seconds)]
+    /// let mut clicks = Windows::<u64>::default();
+    /// *clicks.tumbling(Duration::from_secs(60), second(10)) += 1;
+    /// assert_eq!(clicks.complete(second(59)).count(), 0);
+    /// assert_eq!(clicks.complete(second(60)).count(), 1);
+    #[doc = example!(end)]
     pub fn complete(&mut self, now: Timestamp) -> impl Iterator<Item = Window<A>> {
         let count = self.windows.partition_point(|window| window.end <= now);
         self.windows.drain(..count)
     }
 
     /// Iterates over the windows, the oldest first.
+    ///
+    #[doc = example!(seconds)]
+    /// let mut clicks = Windows::<u64>::default();
+    /// *clicks.tumbling(Duration::from_secs(60), second(70)) += 1;
+    /// *clicks.tumbling(Duration::from_secs(60), second(10)) += 1;
+    /// assert!(clicks.iter().map(|minute| minute.start).eq([second(0), second(60)]));
+    #[doc = example!(end)]
     pub fn iter(&self) -> impl Iterator<Item = &Window<A>> {
         self.windows.iter()
     }

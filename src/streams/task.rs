@@ -695,6 +695,16 @@ impl OutputPartition {
 }
 
 /// The handle through which the function of a process sends its results.
+///
+#[doc = example!()]
+/// fn drop_empty(_: &mut (), record: &RecordRef<'_>, output: &mut Output<'_>) {
+///     if !record.value().is_empty() {
+///         output.send("clean", &Record::new(record.value()));
+///     }
+/// }
+/// let mut test = TestDriver::new(drop_empty);
+/// assert_eq!(["42", ""].map(|value| test.send("raw", &Record::new(value)).len()), [1, 0]);
+#[doc = example!(end)]
 pub struct Output<'a> {
     target: Target<'a>,
     /// The partition and the time of the record that the function handles.
@@ -716,6 +726,11 @@ impl Output<'_> {
     ///
     /// Without a key, the record goes to the partition with the number of the input partition. Without a timestamp, it gets the one of the
     /// record that the function handles.
+    ///
+    #[doc = example!()]
+    /// let mut test = TestDriver::new(|_: &mut (), order, output| output.send("copies", &Record::new(order.value())));
+    /// assert_eq!(test.send("orders", &Record::new("42"))[0].topic, "copies");
+    #[doc = example!(end)]
     ///
     /// # Errors
     /// [`Process::poll`](super::Process::poll) returns them: `NotFound` if there is no such topic, `TooLarge` if it does
@@ -740,6 +755,11 @@ impl Output<'_> {
 debug!(Output<'_>, |output| time: output.time);
 
 /// A record that a function has sent in a test. See [`TestDriver`](super::TestDriver).
+///
+#[doc = example!(count)]
+/// let sent = TestDriver::new(count).send("orders", &Record::new("a book")).remove(0);
+/// assert_eq!((&*sent.topic, sent.value), ("counts", Some(b"1".to_vec())));
+#[doc = example!(end)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TestOutput {
