@@ -132,3 +132,35 @@ fn each_line_of_the_semantics_has_a_test() {
     let missing: Vec<_> = numbers.filter(|number| !named.contains(number)).collect();
     assert!(missing.is_empty(), "no test names these lines of docs/semantics.md: {missing:?}");
 }
+
+/// Each public item has a first paragraph of under 15 words, and an example. Fields, variants and the methods of traits need no example.
+///
+/// The lint `unreachable_pub` makes sure that `pub` means public.
+#[test]
+fn each_public_item_has_a_short_first_line_and_an_example() {
+    let mut problems = Vec::new();
+    for (path, text) in files(&["src"]).iter().filter(|(path, _)| !path.starts_with("src/bin") && !path.ends_with("macros.rs")) {
+        // The comment and the attributes before this line, and the line that has opened its block.
+        let (mut docs, mut blocks) = (Vec::new(), vec![""]);
+        for line in text.lines().map(str::trim) {
+            if line.starts_with("///") || line.starts_with("#[") {
+                docs.push(line);
+                continue;
+            }
+            let block = blocks[blocks.len() - 1];
+            let is_pub = line.starts_with("pub ") && !line.starts_with("pub use ") && !line.starts_with("pub mod ");
+            let needs_example = is_pub && !block.starts_with("pub struct ") || block == "setters! {" && line.contains(" => ");
+            if needs_example && !docs.iter().any(|doc| doc.starts_with("/// ```") || doc.contains("example!(")) {
+                problems.push(format!("{}: no example: {line}", path.display()));
+            }
+            let words = docs.iter().map_while(|doc| doc.strip_prefix("/// ")).flat_map(str::split_whitespace).count();
+            if words >= 15 && (is_pub || needs_example || block.starts_with("pub enum ") || block.starts_with("pub trait ")) {
+                problems.push(format!("{}: {words} words in the first line: {line}", path.display()));
+            }
+            blocks.truncate(blocks.len() - usize::from(line.starts_with('}')));
+            blocks.extend(Some(line).filter(|line| line.ends_with('{')));
+            docs.clear();
+        }
+    }
+    assert!(problems.is_empty(), "{}", problems.join("\n"));
+}
