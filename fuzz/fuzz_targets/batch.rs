@@ -64,7 +64,7 @@ fuzz_target!(|edits: &[u8]| {
     batch[23] &= 0x7f;
     batch[8..12].copy_from_slice(&(len - 12).to_be_bytes());
     batch[16] = 2;
-    let checksum = crc32c::crc32c(&batch[21..]);
+    let checksum = crc_fast::crc32_iscsi(&batch[21..]);
     batch[17..21].copy_from_slice(&checksum.to_be_bytes());
     assert!(BatchRef::verify(batch).is_some());
     record::naive::compare(batch);

@@ -574,7 +574,7 @@ mod tests {
             batch.finish(Timestamp::default(), TimestampSource::Producer).unwrap();
             let mut framed = batch.framed(offset).to_vec();
             framed[FRAME_LEN + 43..FRAME_LEN + 51].copy_from_slice(&producer.to_be_bytes());
-            let crc = crc32c::crc32c(&framed[FRAME_LEN + 21..]);
+            let crc = crc_fast::crc32_iscsi(&framed[FRAME_LEN + 21..]);
             framed[FRAME_LEN + 17..FRAME_LEN + 21].copy_from_slice(&crc.to_be_bytes());
             place(&mut framed, offset, 0);
             log.append_copy(&mut framed, None).unwrap();

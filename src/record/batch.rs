@@ -293,7 +293,7 @@ fn seal(batch: &mut [u8], count: u32) {
 /// The checksum of a batch. It covers everything that the producer made.
 #[inline]
 pub(super) fn checksum(batch: &[u8]) -> u32 {
-    crc32c::crc32c(&batch[ATTRIBUTES..])
+    crc_fast::crc32_iscsi(&batch[ATTRIBUTES..])
 }
 
 #[inline]

@@ -544,7 +544,7 @@ fn put<const HEADER_LEN: usize>(to: &mut [u8], record: &[u8]) {
     to[..4].copy_from_slice(&(record.len() as u32).to_le_bytes());
     to[PLAIN..HEADER_LEN].fill(1);
     to[HEADER_LEN..].copy_from_slice(record);
-    let crc = if HEADER_LEN == PLAIN { crc32c::crc32c(record) } else { crc32c::crc32c(&to[CHECKED_FROM..]) };
+    let crc = if HEADER_LEN == PLAIN { crc_fast::crc32_iscsi(record) } else { crc_fast::crc32_iscsi(&to[CHECKED_FROM..]) };
     to[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
@@ -574,7 +574,7 @@ fn parse<const HEADER_LEN: usize>(file: &File, end: u64, mut visit: impl FnMut(&
             let Some(record) = rest.get(..record_len) else { break };
             let from = (position - start) as usize + if HEADER_LEN == PLAIN { PLAIN } else { CHECKED_FROM };
             let end = (position - start) as usize + HEADER_LEN + record_len;
-            if header[4..8] != crc32c::crc32c(&buffer[from..end]).to_le_bytes() {
+            if header[4..8] != crc_fast::crc32_iscsi(&buffer[from..end]).to_le_bytes() {
                 return Err("a damaged record".into());
             }
             visit(record)?;
