@@ -24,8 +24,9 @@ const FAST_GROWTH: Duration = Duration::from_millis(20);
 const PAGE_LEN: u32 = 4096;
 /// So many segments are not complete at most. Each keeps a file open.
 const TAILS_MAX: usize = 256;
-/// The log is synced each time this many bytes were appended, also if nobody waits for it.
-pub(super) const SYNC_STEP: u32 = 8 << 20;
+/// The log is synced each time this many bytes were appended, also if nobody waits for it. Each sync writes the reserved space as well, and
+/// takes the mapped pages away from the appends for a moment.
+const SYNC_STEP: u32 = 64 << 20;
 
 /// Copies of some settings, for appends that have no lock yet.
 #[derive(Default)]
