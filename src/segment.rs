@@ -169,7 +169,8 @@ pub(crate) struct Segment {
 
 /// Offsets, timestamps and positions of some batches, in order.
 struct Index {
-    entries: Vec<IndexEntry>,
+    /// The entries as the file has them, so that opening a segment only has to read them.
+    entries: Vec<u8>,
     /// Batches before this position are missing in `entries`. They are added when they are first needed.
     from: u32,
 }
@@ -180,6 +181,19 @@ struct IndexEntry {
     /// No record that comes before in this segment is later.
     max_timestamp: Timestamp,
     position: u32,
+}
+
+impl IndexEntry {
+    fn get(bytes: &[u8; INDEX_ENTRY_LEN]) -> Self {
+        let max_timestamp = Timestamp::from_millis(u64_at(bytes, 8) as i64);
+        Self { offset: u64_at(bytes, 0), max_timestamp, position: u32_at(bytes, 16) }
+    }
+
+    fn add_to(self, entries: &mut Vec<u8>) {
+        entries.extend_from_slice(&self.offset.to_le_bytes());
+        entries.extend_from_slice(&self.max_timestamp.as_millis().to_le_bytes());
+        entries.extend_from_slice(&self.position.to_le_bytes());
+    }
 }
 
 impl Segment {
@@ -401,7 +415,7 @@ impl Segment {
     #[cold]
     fn add_to_index(&self, offset: u64, position: u32) {
         let entry = IndexEntry { offset, max_timestamp: self.max_timestamp(), position };
-        self.index.write().entries.push(entry);
+        entry.add_to(&mut self.index.write().entries);
     }
 
     /// Gives back the space of a deleted segment that a reader still has open.
@@ -456,12 +470,8 @@ impl Segment {
         self.reserve_no_more();
         let end = self.end();
         let index = self.index.read();
-        let mut bytes = Vec::with_capacity(index.entries.len() * INDEX_ENTRY_LEN + FOOTER_LEN as usize);
-        for entry in &index.entries {
-            bytes.extend_from_slice(&entry.offset.to_le_bytes());
-            bytes.extend_from_slice(&entry.max_timestamp.as_millis().to_le_bytes());
-            bytes.extend_from_slice(&entry.position.to_le_bytes());
-        }
+        let mut bytes = Vec::with_capacity(index.entries.len() + FOOTER_LEN as usize);
+        bytes.extend_from_slice(&index.entries);
         let numbers = [end, index.from, self.last_append(), crc32fast::hash(&bytes)].map(u32::to_le_bytes).concat();
         drop(index);
         let (next_offset, max_timestamp) = (self.next_offset().to_le_bytes(), self.max_timestamp().as_millis().to_le_bytes());
@@ -483,17 +493,11 @@ impl Segment {
     pub(crate) fn read_sealed(&self) -> Result<bool> {
         let Some(footer) = self.footer()? else { return Ok(false) };
         let end = u32_at(&footer, 24);
-        let mut bytes = vec![0; self.file_len()?.saturating_sub(end + FOOTER_LEN) as usize];
-        self.file.read_at(&mut bytes, end.into())?;
-        if crc32fast::hash(&bytes) != u32_at(&footer, 36) {
+        let mut entries = vec![0; self.file_len()?.saturating_sub(end + FOOTER_LEN) as usize];
+        self.file.read_at(&mut entries, end.into())?;
+        if crc32fast::hash(&entries) != u32_at(&footer, 36) || entries.len() % INDEX_ENTRY_LEN != 0 {
             return Ok(false);
         }
-        let entry = |bytes: &[u8]| IndexEntry {
-            offset: u64_at(bytes, 0),
-            max_timestamp: Timestamp::from_millis(u64_at(bytes, 8) as i64),
-            position: u32_at(bytes, 16),
-        };
-        let entries = bytes.chunks_exact(INDEX_ENTRY_LEN).map(entry).collect();
         *self.index.write() = Index { entries, from: u32_at(&footer, 28) };
         self.end_at(end, u64_at(&footer, 8), u64_at(&footer, 16) as i64, u32_at(&footer, 32));
         Ok(true)
@@ -570,7 +574,7 @@ impl Segment {
             last_append = frame.time;
             // So the last batch can be found without the index of all that lies before.
             let (offset, max_timestamp) = (batch.base_offset(), mark.max_timestamp);
-            entries.push(IndexEntry { offset, max_timestamp, position: mark.last_batch });
+            IndexEntry { offset, max_timestamp, position: mark.last_batch }.add_to(&mut entries);
         } else if mark.next_offset != self.base_offset {
             // The mark is older than the file, which was compacted since.
             return Ok(());
@@ -611,13 +615,14 @@ impl Segment {
     /// The last index entry that `is_before`.
     fn find(&self, is_before: impl Fn(&IndexEntry) -> bool) -> Result<Option<IndexEntry>> {
         let index = self.index.read();
-        let count = index.entries.partition_point(&is_before);
+        let (entries, _) = index.entries.as_chunks();
+        let count = entries.partition_point(|entry| is_before(&IndexEntry::get(entry)));
         if count == 0 && index.from > HEADER_LEN {
             drop(index);
             self.complete_index()?;
             return self.find(is_before);
         }
-        Ok(count.checked_sub(1).map(|last| index.entries[last]))
+        Ok(count.checked_sub(1).map(|last| IndexEntry::get(&entries[last])))
     }
 
     /// Adds the entries that are missing in the index, by reading the batches.
@@ -631,7 +636,7 @@ impl Segment {
             let batch = frames.batch();
             let position = frames.batch_position();
             if position / INDEX_STEP != frames.position / INDEX_STEP {
-                entries.push(IndexEntry { offset: batch.base_offset(), max_timestamp, position });
+                IndexEntry { offset: batch.base_offset(), max_timestamp, position }.add_to(&mut entries);
             }
             max_timestamp = max_timestamp.max(batch.max_timestamp());
         }
