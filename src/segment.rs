@@ -8,7 +8,7 @@
 //! A frame proves that the batch behind it belongs at this position of this file. It also says up to which position the file had been
 //! synced when the batch was stored, so that recovery can tell damage from a torn write. Index and footer only save time.
 
-use crate::disk::{Directory, FILE_LEN_MAX, File, Window};
+use crate::disk::{Directory, FILE_LEN_MAX, File, Reservation, Window};
 use crate::record::{BATCH_HEADER_LEN, BatchRef, FRAME_ALIGN, FRAME_LEN, Records, Timestamp, TopicPartition};
 use crate::schedule::{Maintenance, Schedule, Work};
 use crate::{Error, ErrorKind, Result};
@@ -161,8 +161,7 @@ pub(crate) struct Segment {
     /// When the last batch was appended, by the clock of the log.
     last_append: AtomicU32,
     index: RwLock<Index>,
-    /// The background thread extends the file to this length, if that is more. Locked while the file is extended.
-    wanted_len: Mutex<u32>,
+    reservation: Reservation,
     /// The segment was deleted, and its space was taken back.
     is_revoked: AtomicBool,
 }
@@ -266,7 +265,7 @@ impl Segment {
             max_timestamp: AtomicI64::new(i64::MIN),
             last_append: AtomicU32::new(0),
             index: RwLock::new(Index { entries: Vec::new(), from: HEADER_LEN }),
-            wanted_len: Mutex::new(0),
+            reservation: Reservation::default(),
             is_revoked: AtomicBool::new(false),
         }
     }
@@ -338,17 +337,15 @@ impl Segment {
 
     /// Extends the file with zeros, so that appends below `len` through `window` are fast and do not fail on a full disk.
     pub(crate) fn reserve(&self, window: &mut Window, len: u32) -> Result<()> {
-        // If the background thread is at it, there is nothing left to do.
-        let _extending = self.wanted_len.lock();
-        self.file.reserve(len.into())?;
+        self.reservation.extend(&*self.file, len)?;
         window.map(&*self.file, self.end()..len);
         Ok(())
     }
 
     /// Lets the background thread of `schedule` do the same while appends go on. Without such a thread, this does nothing.
-    pub(crate) fn reserve_soon(self: &Arc<Self>, len: u32, schedule: &Arc<Schedule>) {
+    pub(crate) fn reserve_soon(self: &Arc<Self>, window: &mut Window, len: u32, schedule: &Arc<Schedule>) {
         if schedule.maintenance == Maintenance::Background && schedule.start().is_ok() {
-            *self.wanted_len.lock() = len;
+            self.reservation.want(&*self.file, window, self.end()..len);
             schedule.add(Duration::ZERO, Arc::downgrade(self));
         }
     }
@@ -380,7 +377,7 @@ impl Segment {
 
     /// Takes back [`Segment::reserve_soon`], and waits if the background thread is at it.
     pub(crate) fn reserve_no_more(&self) {
-        *self.wanted_len.lock() = 0;
+        self.reservation.cancel();
     }
 
     fn cut(&self, len: u32) -> Result<()> {
@@ -662,11 +659,7 @@ impl Segment {
 /// Extends the file ahead of the appends.
 impl Work for Segment {
     fn run(self: Arc<Self>) {
-        // After an error, the next append tries it again.
-        let wanted_len = self.wanted_len.lock();
-        if *wanted_len > 0 {
-            let _ = self.file.reserve((*wanted_len).into());
-        }
+        self.reservation.prepare(&*self.file, self.end());
     }
 }
 
@@ -907,10 +900,11 @@ mod tests {
     #[test]
     fn a_sealed_segment_grows_no_more() -> Result<()> {
         let segment = Segment::create(&*SimDisk::new(1).root(), None, 0, 1)?;
-        *segment.wanted_len.lock() = 1 << 20;
+        let want = |len| segment.reservation.want(&*segment.file, &mut Window::default(), HEADER_LEN..len);
+        want(5 << 20);
         segment.clone().run();
-        assert_eq!(segment.file_len()?, 1 << 20);
-        *segment.wanted_len.lock() = 2 << 20;
+        assert_eq!(segment.file_len()?, 5 << 20);
+        want(6 << 20);
         segment.seal()?;
         segment.clone().run();
         assert!(segment.read_sealed()?);

@@ -11,7 +11,7 @@ mod window;
 pub use real::{RealDirectory, WriteMode};
 #[cfg(feature = "sim")]
 pub use sim::{Fault, Operation, SimDisk};
-pub(crate) use window::Window;
+pub(crate) use window::{LARGE_PAGE, Reservation, Window};
 
 use crate::{Error, ErrorKind, Result};
 use memmap2::MmapMut;

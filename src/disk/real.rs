@@ -1,6 +1,6 @@
 //! The disk of the operating system.
 
-use crate::disk::{Directory, File, Lock};
+use crate::disk::{Directory, File, LARGE_PAGE, Lock};
 use crate::{Error, ErrorKind, Result};
 use rustix::fs::{AtFlags, Dir, FlockOperation, Mode, OFlags, Stat, flock};
 use rustix::io::{Errno, retry_on_intr as retry};
@@ -385,7 +385,12 @@ impl RealFile {
 
     /// Writes zeros. The larger a write is, the larger are the pages that the system takes for it.
     fn write_zeros(&self, from: u64, to: u64) -> io::Result<()> {
-        static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; 1 << 20]);
+        static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; LARGE_PAGE as usize]);
+        #[cfg(target_os = "linux")]
+        if to - from >= ZEROS.len() as u64 {
+            // Then the writes need not count the space block by block, which saves a quarter of their time. They report what goes wrong.
+            let _ = rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), from, to - from);
+        }
         let write = |at: u64| self.file.write_all_at(&ZEROS[..ZEROS.len().min((to - at) as usize)], at);
         (from..to).step_by(ZEROS.len()).try_for_each(write)
     }

@@ -1,8 +1,27 @@
-//! Writing to a file by copying into mapped memory.
+//! Writing to a file by copying into mapped memory, and preparing the space for that.
+//!
+//! The system needs half as long for new pages as the appends need to fill them. So for a file that grows fast, another thread extends the
+//! file, maps the pages in front of the appends, and unmaps those behind them. The appends then make no system call and meet no page fault.
 
+use crate::Result;
 use crate::disk::File;
 use memmap2::{MmapOptions, MmapRaw};
+use parking_lot::{Mutex, MutexGuard};
 use std::ops::Range;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Weak};
+
+/// The size of the system's largest pages for files. A file that grows fast is extended by so many bytes at once.
+///
+/// The system maps such a page as a whole only if a map begins and ends at multiples of this. Otherwise, each 4 KiB of it take a page fault,
+/// and each fault goes through all of the large page.
+pub(crate) const LARGE_PAGE: u32 = 2 << 20;
+
+/// So many writes after a sync are left to system calls. A mapped page takes a page fault then, and the next sync takes longer for it.
+const SYSTEM_CALLS: u32 = 100;
+
+/// The address space that a file takes while it grows fast.
+const FAST_MAP_LEN: u32 = 32 * LARGE_PAGE;
 
 /// The part of a file that is mapped into memory: the reserved bytes that the next appends go to.
 ///
@@ -11,35 +30,34 @@ use std::ops::Range;
 /// finds few of them.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
-    map: Option<MmapRaw>,
-    /// The position of the first mapped byte, a multiple of [`ALIGN`].
-    start: u32,
-    /// So many bytes from there on are reserved.
+    map: Option<Arc<Map>>,
+    /// So many bytes from the start of the map on are reserved.
     len: u32,
-    /// So many writes were left to system calls since the last [`Window::begin_sync`].
-    skipped: u32,
+    /// So many writes were left to system calls since the last sync.
+    system_calls: u32,
 }
 
-/// So many writes after a sync are left to system calls. A mapped page takes a page fault then, and the next sync takes longer for it.
-const SKIPPED: u32 = 100;
-
-/// The system maps a large page as a whole only if a window begins and ends at multiples of this. Otherwise, each 4 KiB of it take a page
-/// fault, and each fault goes through all of the large page.
-const ALIGN: u32 = 2 << 20;
+#[derive(Debug)]
+struct Map {
+    memory: MmapRaw,
+    /// Positions in the file. Both are multiples of [`LARGE_PAGE`].
+    range: Range<u32>,
+}
 
 impl Window {
     /// Maps `reserved` bytes of a file. Without address space for them, or if the file must not be mapped, nothing is copied.
     ///
     /// The file must not become shorter as long as it is used through this window.
     pub(crate) fn map(&mut self, file: &dyn File, reserved: Range<u32>) {
-        let mapped_len = self.map.as_ref().map_or(0, |map| map.len());
-        if reserved.start < self.start || (reserved.end - self.start) as usize > mapped_len {
+        if !self.covers(&reserved) {
             self.map = None;
-            self.start = reserved.start / ALIGN * ALIGN;
-            let (offset, len) = (self.start.into(), (reserved.end - self.start).next_multiple_of(ALIGN) as usize);
-            self.map = file.mappable().and_then(|file| MmapOptions::new().offset(offset).len(len).map_raw(&file).ok());
+            self.map = Map::new(file, reserved.clone());
         }
-        self.len = reserved.end - self.start;
+        self.len = self.map.as_ref().map_or(0, |map| reserved.end - map.range.start);
+    }
+
+    fn covers(&self, range: &Range<u32>) -> bool {
+        self.map.as_ref().is_some_and(|map| map.range.start <= range.start && range.end <= map.range.end)
     }
 
     /// Copies `bytes` to position `at` of the file. Returns `false` if this has to be done by a system call.
@@ -47,24 +65,168 @@ impl Window {
     pub(crate) fn write(&mut self, bytes: &[u8], at: u32) -> bool {
         let Some(map) = &self.map else { return false };
         // A position before the window becomes a large number.
-        let from = at.wrapping_sub(self.start);
+        let from = at.wrapping_sub(map.range.start);
         if u64::from(from) + bytes.len() as u64 > self.len.into() {
             return false;
         }
-        if self.skipped < SKIPPED {
-            self.skipped += 1;
+        if self.system_calls < SYSTEM_CALLS {
+            self.system_calls += 1;
             return false;
         }
         // SAFETY: the range lies inside the map, because the reserved bytes do. `bytes` is no part of it, because nothing makes a reference to
-        // mapped memory. Only one thread has the window.
+        // mapped memory. Only one thread has the window, and no other one writes to the map.
         unsafe {
-            std::ptr::copy_nonoverlapping(bytes.as_ptr(), map.as_mut_ptr().add(from as usize), bytes.len());
+            let to = map.memory.as_mut_ptr().add(from as usize);
+            to.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
         }
         true
     }
 
-    /// Notes that the file is about to be synced.
-    pub(crate) fn begin_sync(&mut self) {
-        self.skipped = 0;
+    /// Notes how much the file has grown between the last two syncs. If that is little, the next sync will come soon as well.
+    pub(crate) fn expect_sync_after(&mut self, bytes: u64) {
+        self.system_calls = if bytes > (2 * LARGE_PAGE).into() { SYSTEM_CALLS } else { 0 };
+    }
+}
+
+impl Map {
+    fn new(file: &dyn File, range: Range<u32>) -> Option<Arc<Self>> {
+        let range = range.start / LARGE_PAGE * LARGE_PAGE..range.end.next_multiple_of(LARGE_PAGE);
+        let memory = MmapOptions::new().offset(range.start.into()).len(range.len()).map_raw(&file.mappable()?).ok()?;
+        Some(Arc::new(Self { memory, range }))
+    }
+
+    /// Unmaps the large pages before `position`, and maps the one that follows on it. The file has space up to `reserved`.
+    ///
+    /// This only saves time, so errors do not matter. Without it, the first write to a page maps the page.
+    #[cfg(target_os = "linux")]
+    fn advance(&self, position: u32, reserved: u32) {
+        let place = |position: u32| (position.clamp(self.range.start, self.range.end) - self.range.start) as usize;
+        let page = position / LARGE_PAGE * LARGE_PAGE;
+        // The last batch before a step begins in the page before.
+        let (next, end) = (place(page + LARGE_PAGE), place((page + 3 * LARGE_PAGE).min(reserved)));
+        if next < end {
+            let _ = self.memory.advise_range(memmap2::Advice::PopulateWrite, next, end - next);
+        }
+        // SAFETY: the range lies inside the map. The map is shared, so the bytes stay in the file, and nothing has a reference to them.
+        let _ = unsafe { self.memory.unchecked_advise_range(memmap2::UncheckedAdvice::DontNeed, 0, place(page)) };
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn advance(&self, _position: u32, _reserved: u32) {}
+}
+
+/// The zeros at the end of a file, which the appender or another thread adds.
+#[derive(Debug, Default)]
+pub(crate) struct Reservation {
+    /// The file is known to have space up to this length. Changed under the lock `extending`.
+    len: AtomicU32,
+    /// [`Reservation::prepare`] extends the file to this length, if that is more.
+    wanted_len: AtomicU32,
+    extending: Mutex<()>,
+    /// The map of the appender's window.
+    map: Mutex<Weak<Map>>,
+}
+
+impl Reservation {
+    /// Extends the file to `len`. It waits for another thread only if that one has not come so far.
+    pub(crate) fn extend(&self, file: &dyn File, len: u32) -> Result<()> {
+        if len <= self.len.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let _extending = self.extending.lock();
+        self.extend_locked(file, len)
+    }
+
+    fn extend_locked(&self, file: &dyn File, len: u32) -> Result<()> {
+        file.reserve(len.into())?;
+        self.len.fetch_max(len, Ordering::Release);
+        Ok(())
+    }
+
+    /// Lets the next call of [`Reservation::prepare`] make these bytes ready for `window`.
+    pub(crate) fn want(&self, file: &dyn File, window: &mut Window, wanted: Range<u32>) {
+        if let Some(old) = window.map.as_ref().filter(|_| !window.covers(&wanted))
+            && let Some(new) = Map::new(file, old.range.start.max(wanted.start)..wanted.end + FAST_MAP_LEN)
+        {
+            window.len -= new.range.start - old.range.start;
+            window.map = Some(new);
+        }
+        *self.map.lock() = window.map.as_ref().map_or_else(Weak::new, Arc::downgrade);
+        self.wanted_len.store(wanted.end, Ordering::Relaxed);
+    }
+
+    /// Makes the wanted bytes ready, while another thread appends at `position`.
+    pub(crate) fn prepare(&self, file: &dyn File, position: u32) {
+        let mut extending = self.extending.lock();
+        // What is wanted later comes with another call. Until then, this thread can do other work.
+        let last = self.wanted_len.load(Ordering::Relaxed);
+        let map = self.map.lock().upgrade();
+        map.inspect(|map| map.advance(position, self.len.load(Ordering::Relaxed)));
+        loop {
+            let reserved = self.len.load(Ordering::Relaxed);
+            let len = (reserved + LARGE_PAGE).min(last).min(self.wanted_len.load(Ordering::Relaxed));
+            // After an error, the next append tries it again.
+            if len <= reserved || self.extend_locked(file, len).is_err() {
+                return;
+            }
+            // An append may be waiting for this step.
+            MutexGuard::bump(&mut extending);
+        }
+    }
+
+    /// Takes back [`Reservation::want`], and waits if another thread extends the file. After that, the file can be cut.
+    pub(crate) fn cancel(&self) {
+        self.wanted_len.store(0, Ordering::Relaxed);
+        let _extending = self.extending.lock();
+        self.len.store(0, Ordering::Release);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::{Directory, RealDirectory, WriteMode};
+
+    /// A file that has no name any more.
+    fn mapped_file(test: &str) -> Result<Arc<dyn File>> {
+        let directory = RealDirectory::open(std::env::temp_dir())?.write_mode(WriteMode::Mapped);
+        let name = format!("annals-{test}-{}", std::process::id());
+        let file = directory.create(&name)?;
+        directory.remove(&name).map(|()| file)
+    }
+
+    #[test]
+    fn bytes_stay_while_the_window_moves() -> Result<()> {
+        let (file, reservation, mut window) = (&*mapped_file("moves")?, Reservation::default(), Window::default());
+        window.expect_sync_after(u64::MAX);
+        // Each write reaches over the end of a large page. The last ones need another map.
+        let places = (1..FAST_MAP_LEN / LARGE_PAGE + 8).map(|page| (page * LARGE_PAGE - 2, (page + 1) * LARGE_PAGE));
+        for (at, reserved) in places.clone() {
+            reservation.extend(file, reserved)?;
+            window.map(file, at..reserved);
+            reservation.want(file, &mut window, at..reserved + 2 * LARGE_PAGE);
+            assert!(window.write(&[&[1][..], &at.to_le_bytes()].concat(), at));
+            assert!(!window.write(&[1, 1], reserved - 1), "the last byte is not reserved for this window");
+            reservation.prepare(file, at + 5);
+            assert_eq!(file.len()?, (reserved + 2 * LARGE_PAGE).into());
+        }
+        for (at, _) in places {
+            let mut found = [9; 7];
+            file.read_at(&mut found, (at - 1).into())?;
+            assert_eq!(found, *[&[0, 1][..], &at.to_le_bytes(), &[0]].concat());
+        }
+        Ok(())
+    }
+
+    /// A write to a mapped page behind the end of the file would end the process.
+    #[test]
+    fn a_file_that_was_cut_is_extended_again() -> Result<()> {
+        let (file, reservation) = (&*mapped_file("cut")?, Reservation::default());
+        reservation.extend(file, 8192)?;
+        reservation.cancel();
+        file.truncate(0)?;
+        reservation.extend(file, 4096)?;
+        assert_eq!(file.len()?, 4096);
+        Ok(())
     }
 }

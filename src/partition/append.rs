@@ -1,6 +1,6 @@
 //! The way of an append: a batch is copied into the last segment. Everything slow is left to `upkeep`.
 
-use crate::disk::{File, Window};
+use crate::disk::{File, LARGE_PAGE, Window};
 use crate::error::unless;
 use crate::partition::compaction::Compaction;
 use crate::partition::retention::LogClock;
@@ -19,8 +19,10 @@ use std::time::Duration;
 /// Space is reserved in steps of this size. A sync writes all of a large page, so durable appends are faster with small steps.
 const GROWTH_MIN: u32 = 32 << 10;
 /// Large steps are faster for a log that needs the next one within this time.
-const GROWTH_MAX: u32 = 2 << 20;
 const FAST_GROWTH: Duration = Duration::from_millis(20);
+/// The background thread keeps so much space ready for such a log, so that appends need not wait if it comes late. After a kill, the next
+/// open has to read all of it.
+const RESERVED_AHEAD: u32 = 2 * LARGE_PAGE;
 const PAGE_LEN: u32 = 4096;
 /// So many segments are not complete at most. Each keeps a file open.
 const TAILS_MAX: usize = 256;
@@ -414,12 +416,15 @@ impl Inner {
             writer.reserved = active.clear_rest(segment_bytes_max)?;
             writer.has_rest = false;
         }
-        // The space grows with the segment, so a small log takes little. The system uses large pages only if a step begins at a multiple
-        // of its size.
-        // If the space is limited, what is reserved counts as well.
-        let fast_step = if self.shared.limits_space() { GROWTH_MAX / 4 } else { GROWTH_MAX };
-        let step_max = if is_fast { fast_step } else { GROWTH_MIN };
-        let step = (writer.position / 2).next_power_of_two().clamp(PAGE_LEN, step_max);
+        // The steps grow with the log, so a small one takes little space. The system uses large pages only if a step begins at a multiple of
+        // its size.
+        let (grown, step_max) = match (is_fast, self.shared.limits_space()) {
+            (false, _) => (writer.position, GROWTH_MIN),
+            // What is reserved counts against the limit.
+            (true, true) => (writer.position, LARGE_PAGE / 4),
+            (true, false) => (writer.position.max(active.previous_end), LARGE_PAGE),
+        };
+        let step = (grown / 2).next_power_of_two().clamp(PAGE_LEN, step_max);
         let needed = writer.position + len;
         let mut reserved = if needed > writer.reserved {
             needed.next_multiple_of(step).min(segment_bytes_max).max(needed).next_multiple_of(PAGE_LEN)
@@ -438,8 +443,8 @@ impl Inner {
         self.shared.unsynced_bytes.fetch_add(growth, Ordering::Relaxed);
         writer.unsynced_bytes += growth;
         (writer.reserved, writer.grown_at, writer.refusals) = (reserved, now, 0);
-        if step == GROWTH_MAX && !self.shared.limits_space() {
-            active.reserve_soon((reserved + step).min(segment_bytes_max), &self.shared.timer);
+        if step == LARGE_PAGE {
+            active.reserve_soon(&mut writer.window, (reserved + RESERVED_AHEAD).min(segment_bytes_max), &self.shared.timer);
         }
         Ok(None)
     }
@@ -484,6 +489,7 @@ impl Inner {
         };
         self.add_segment(writer, segment);
         writer.has_rest = false;
+        writer.window.expect_sync_after(writer.unsynced_bytes);
         // The next append lets the schedule complete the full segment.
         writer.sync_at = 1;
         Ok(())

@@ -228,7 +228,7 @@ impl Inner {
             max_timestamp: active.max_timestamp(),
         };
         writer.sync_at = 0;
-        writer.window.begin_sync();
+        writer.window.expect_sync_after(writer.unsynced_bytes);
         let time = writer.clock.at(self.shared.schedule.clock.now());
         Some(Unsynced { tails: writer.tails.clone(), mark, time, bytes: std::mem::take(&mut writer.unsynced_bytes) })
     }
