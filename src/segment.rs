@@ -390,8 +390,10 @@ impl Segment {
     pub(crate) fn append(&self, window: &mut Window, framed: &mut [u8], now: u32) -> Result<()> {
         let position = self.end.load(Ordering::Relaxed);
         let len = (framed.len() - FRAME_LEN) as u32;
-        Frame { len, synced: self.synced(), time: now }.put(framed, self.salt, position);
-        if !window.write(framed, position) {
+        let frame = Frame { len, synced: self.synced(), time: now }.to_bytes(framed, self.salt, position);
+        // The frame does not go through `framed`: the copy would have to wait for bytes that were just written.
+        if !window.write(frame, &framed[FRAME_LEN..], position) {
+            framed[..FRAME_LEN].copy_from_slice(&frame);
             self.file.write_at(framed, position.into())?;
         }
         self.add(BatchRef::framed(framed), now, position, align(position + framed.len() as u32));
@@ -688,38 +690,49 @@ pub(crate) struct Frame {
 const CHECKED_LEN: usize = FRAME_LEN + 21;
 
 impl Frame {
-    fn put(self, framed: &mut [u8], salt: u64, position: u32) {
-        let bytes = framed.first_chunk_mut::<CHECKED_LEN>().expect("there is room for a frame in front of a batch");
-        // As whole words, because `place_check` would have to wait for the parts of a word that were just written one by one.
-        bytes[..8].copy_from_slice(&(u64::from(self.len) << 32).to_le_bytes());
-        bytes[8..16].copy_from_slice(&(u64::from(self.synced) | u64::from(self.time) << 32).to_le_bytes());
-        let check = place_check(bytes, salt, position);
-        bytes[..4].copy_from_slice(&check.to_le_bytes());
+    /// The bytes of the frame for the batch in `framed`.
+    #[inline(always)]
+    fn to_bytes(self, framed: &[u8], salt: u64, position: u32) -> [u8; FRAME_LEN] {
+        let check = self.check(framed.first_chunk().expect("a batch has a header"), salt, position);
+        [check, self.len, self.synced, self.time].map(u32::to_le_bytes).as_flattened().try_into().expect("four numbers")
     }
 
     /// The frame at the start of `bytes`, if a batch was stored there.
+    #[inline(always)]
     fn get(bytes: &[u8], segment: &Segment, position: u32) -> Option<Self> {
         let bytes = bytes.first_chunk::<CHECKED_LEN>()?;
         let frame = Self { len: u32_at(bytes, 4), synced: u32_at(bytes, 8), time: u32_at(bytes, 12) };
-        let is_good = u32_at(bytes, 0) == place_check(bytes, segment.salt, position)
+        let is_good = u32_at(bytes, 0) == frame.check(bytes, segment.salt, position)
             || !segment.has_header && BatchRef::len(&bytes[FRAME_LEN..]) == frame.len as usize;
         (is_good && frame.len as usize >= BATCH_HEADER_LEN).then_some(frame)
     }
-}
 
-/// A checksum of all that is decided when a batch is stored: file, position, offset, epoch, and the batch's own checksum.
-fn place_check(framed: &[u8; CHECKED_LEN], salt: u64, position: u32) -> u32 {
-    let seed = salt ^ u64::from(position);
-    let mix = |a: u64, b: u64| {
-        let product = u128::from(a) * u128::from(b);
-        (product as u64) ^ ((product >> 64) as u64)
-    };
-    // Two products that do not need each other take half of the time. The last two words overlap.
-    let first = mix(u64::from(u32_at(framed, 4)) ^ seed, u64_at(framed, 8) ^ seed);
-    let second = mix(u64_at(framed, 16) ^ seed, u64_at(framed, 24) ^ seed);
-    let hash = mix(first ^ seed, second ^ u64_at(framed, 29));
-    // Never 0, so that zeros are no batch.
-    (hash >> 32) as u32 | 1
+    /// A checksum of all that is decided when a batch is stored: file, position, frame, offset, epoch, and the batch's own checksum.
+    #[inline(always)]
+    fn check(self, framed: &[u8; CHECKED_LEN], salt: u64, position: u32) -> u32 {
+        let seed = salt ^ u64::from(position);
+        let mix = |a: u64, b: u64| {
+            let product = u128::from(a) * u128::from(b);
+            (product as u64) ^ ((product >> 64) as u64)
+        };
+        // Two products that do not need each other take half of the time. The last two words overlap.
+        let first = mix(u64::from(self.len) ^ seed, (u64::from(self.synced) | u64::from(self.time) << 32) ^ seed);
+        let second = mix(u64_at(framed, 16) ^ seed, u64_at(framed, 24) ^ seed);
+        let hash = mix(first ^ seed, second ^ u64_at(framed, 29));
+        // Never 0, so that zeros are no batch.
+        (hash >> 32) as u32 | 1
+    }
+
+    /// The length of frame and batch.
+    fn framed_len(self) -> usize {
+        FRAME_LEN + self.len as usize
+    }
+
+    /// The batch behind this frame, which stands at the start of `bytes`. `None`: it is damaged, or a part of it is missing.
+    #[inline(always)]
+    fn batch(self, bytes: &[u8]) -> Option<BatchRef<'_>> {
+        BatchRef::verify(bytes.get(FRAME_LEN..self.framed_len())?)
+    }
 }
 
 /// Reads the batches of one segment in order, and verifies each.

@@ -60,13 +60,13 @@ impl Window {
         self.map.as_ref().is_some_and(|map| map.range.start <= range.start && range.end <= map.range.end)
     }
 
-    /// Copies `bytes` to position `at` of the file. Returns `false` if this has to be done by a system call.
+    /// Copies `head` and then `bytes` to position `at` of the file. Returns `false` if this has to be done by a system call.
     #[inline]
-    pub(crate) fn write(&mut self, bytes: &[u8], at: u32) -> bool {
+    pub(crate) fn write<const N: usize>(&mut self, head: [u8; N], bytes: &[u8], at: u32) -> bool {
         let Some(map) = &self.map else { return false };
         // A position before the window becomes a large number.
         let from = at.wrapping_sub(map.range.start);
-        if u64::from(from) + bytes.len() as u64 > self.len.into() {
+        if u64::from(from) + (N + bytes.len()) as u64 > self.len.into() {
             return false;
         }
         if self.system_calls < SYSTEM_CALLS {
@@ -77,7 +77,8 @@ impl Window {
         // mapped memory. Only one thread has the window, and no other one writes to the map.
         unsafe {
             let to = map.memory.as_mut_ptr().add(from as usize);
-            to.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
+            to.cast::<[u8; N]>().write(head);
+            to.add(N).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
         }
         true
     }
@@ -205,8 +206,8 @@ mod tests {
             reservation.extend(file, reserved)?;
             window.map(file, at..reserved);
             reservation.want(file, &mut window, at..reserved + 2 * LARGE_PAGE);
-            assert!(window.write(&[&[1][..], &at.to_le_bytes()].concat(), at));
-            assert!(!window.write(&[1, 1], reserved - 1), "the last byte is not reserved for this window");
+            assert!(window.write([1], &at.to_le_bytes(), at));
+            assert!(!window.write([1], &[1], reserved - 1), "the last byte is not reserved for this window");
             reservation.prepare(file, at + 5);
             assert_eq!(file.len()?, (reserved + 2 * LARGE_PAGE).into());
         }

@@ -21,6 +21,7 @@ pub(crate) const BATCH_HEADER_LEN: usize = 61;
 
 // Where the fields of a batch begin. All are big-endian.
 pub(super) const LENGTH: usize = 8;
+#[cfg(any(test, feature = "cluster"))]
 pub(super) const LEADER_EPOCH: usize = 12;
 pub(super) const MAGIC: usize = 16;
 pub(super) const CRC: usize = 17;
@@ -38,6 +39,8 @@ pub(super) const VERSION: u8 = 2;
 pub(super) const NULL: u64 = 1;
 /// Length, attributes, timestamp, offset, lengths of key and value, count of headers: each as long as it can be.
 pub(super) const FIELDS_LEN_MAX: usize = 5 + 1 + 10 + 5 + 5 + 5 + 5;
+/// The same fields, each as short as it can be.
+const RECORD_LEN_MIN: usize = 7;
 pub(super) const COMPRESSION: u16 = 0b111;
 pub(super) const APPEND_TIME: u16 = 1 << 3;
 #[cfg(any(test, feature = "cli"))]
@@ -84,12 +87,23 @@ pub struct Batch {
     pub(crate) lacks_keys: bool,
     base_timestamp: i64,
     max_timestamp: i64,
+    /// What the header in `buffer` says: count, base timestamp, max timestamp and attributes. The count 0: there is no header yet.
+    header_fields: (u32, i64, i64, u16),
 }
 
 impl Default for Batch {
     fn default() -> Self {
-        let end = FRAME_LEN + BATCH_HEADER_LEN;
-        Self { buffer: Vec::new(), end, count: 0, untimed: 0, lacks_keys: false, base_timestamp: 0, max_timestamp: 0 }
+        let (end, header_fields) = (FRAME_LEN + BATCH_HEADER_LEN, Default::default());
+        Self {
+            buffer: Vec::new(),
+            end,
+            count: 0,
+            untimed: 0,
+            lacks_keys: false,
+            base_timestamp: 0,
+            max_timestamp: 0,
+            header_fields,
+        }
     }
 }
 
@@ -237,16 +251,21 @@ impl Batch {
             TimestampSource::Append => (APPEND_TIME, now.as_millis()),
         };
         let batch = &mut self.buffer[FRAME_LEN..self.end];
-        let header = batch.first_chunk_mut::<BATCH_HEADER_LEN>().expect("a batch with records has a header");
-        put(header, LEADER_EPOCH, [0; 4]);
-        header[MAGIC] = VERSION;
-        put(header, ATTRIBUTES, attributes.to_be_bytes());
-        put(header, LAST_OFFSET_DELTA, (self.count as u32 - 1).to_be_bytes());
-        put(header, BASE_TIMESTAMP, self.base_timestamp.to_be_bytes());
-        put(header, MAX_TIMESTAMP, max_timestamp.to_be_bytes());
-        // No producer id, epoch and sequence.
-        put(header, PRODUCER_ID, [0xff; COUNT - PRODUCER_ID]);
-        seal(batch, self.count as u32);
+        // Within a millisecond, small batches often have the same header. The checksum would have to wait for bytes that were just written.
+        let fields = (self.count as u32, self.base_timestamp, max_timestamp, attributes);
+        if self.header_fields != fields {
+            self.header_fields = fields;
+            let header = batch.first_chunk_mut::<BATCH_HEADER_LEN>().expect("a batch with records has a header");
+            header[MAGIC] = VERSION;
+            put(header, ATTRIBUTES, attributes.to_be_bytes());
+            put(header, LAST_OFFSET_DELTA, (self.count as u32 - 1).to_be_bytes());
+            put(header, BASE_TIMESTAMP, self.base_timestamp.to_be_bytes());
+            put(header, MAX_TIMESTAMP, max_timestamp.to_be_bytes());
+            // No producer id, epoch and sequence.
+            put(header, PRODUCER_ID, [0xff; COUNT - PRODUCER_ID]);
+            put(header, COUNT, (self.count as u32).to_be_bytes());
+        }
+        seal(batch);
         Ok(())
     }
 
@@ -269,7 +288,7 @@ pub(crate) fn empty_batch(offsets: Range<u64>) -> Vec<u8> {
     put(batch, LAST_OFFSET_DELTA, last_offset_delta.to_be_bytes());
     // No timestamps, no producer id, epoch and sequence.
     put(batch, BASE_TIMESTAMP, [0xff; COUNT - BASE_TIMESTAMP]);
-    seal(batch, 0);
+    seal(batch);
     framed
 }
 
@@ -282,10 +301,9 @@ pub(crate) fn place(framed: &mut [u8], offset: u64, leader_epoch: u32) {
 
 /// Writes the fields that depend on all others.
 #[inline]
-fn seal(batch: &mut [u8], count: u32) {
+fn seal(batch: &mut [u8]) {
     let length = (batch.len() - LENGTH - 4) as u32;
     put(batch, LENGTH, length.to_be_bytes());
-    put(batch, COUNT, count.to_be_bytes());
     let crc = checksum(batch);
     put(batch, CRC, crc.to_be_bytes());
 }
@@ -466,7 +484,8 @@ impl<'a> BatchRef<'a> {
             }
             at = end;
         }
-        seal(&mut copy[FRAME_LEN..], count);
+        put(&mut copy, FRAME_LEN + COUNT, count.to_be_bytes());
+        seal(&mut copy[FRAME_LEN..]);
         Some(copy)
     }
 

@@ -46,7 +46,11 @@ fn golden_records() -> Vec<Plain> {
 
 /// Builds a batch. The offset of the first record is that of the batch.
 fn build(records: &[Plain], source: TimestampSource) -> Vec<u8> {
-    let mut batch = Batch::new();
+    build_in(&mut Batch::new(), records, source)
+}
+
+fn build_in(batch: &mut Batch, records: &[Plain], source: TimestampSource) -> Vec<u8> {
+    batch.clear();
     for record in records {
         let headers = record.headers.iter().map(|(name, value)| Header { name, value: value.as_deref() });
         let headers = headers.collect::<Vec<_>>();
@@ -172,6 +176,26 @@ fn damage_is_found() {
         assert!(BatchRef::verify(&batch[..len]).is_none(), "{len} bytes");
     }
     assert!(BatchRef::verify(&[batch, &[0]].concat()).is_none());
+}
+
+/// The header is only written if it has changed. Here, it differs in one field at a time.
+#[test]
+fn a_batch_that_is_used_again_is_like_a_new_one() {
+    use TimestampSource::{Append, Producer};
+    const NOW: i64 = 1_400_000_000_000;
+    let steps: [(&[i64], _); 6] = [
+        (&[NOW], Producer),
+        (&[NOW], Append),
+        (&[NOW, NOW], Append),
+        (&[5, NOW], Append),
+        (&[5, 6], Producer),
+        (&[5, 7], Producer),
+    ];
+    let mut batch = Batch::new();
+    for (timestamps, source) in steps {
+        let records: Vec<_> = timestamps.iter().map(|&timestamp| Plain { timestamp, ..Plain::default() }).collect();
+        assert_eq!(build_in(&mut batch, &records, source), build(&records, source), "{timestamps:?}");
+    }
 }
 
 #[test]
