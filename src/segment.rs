@@ -9,7 +9,7 @@
 //! synced when the batch was stored, so that recovery can tell damage from a torn write. Index and footer only save time.
 
 use crate::disk::{Directory, FILE_LEN_MAX, File, Reservation, Window};
-use crate::record::{BATCH_HEADER_LEN, BatchRef, FRAME_ALIGN, FRAME_LEN, Records, Timestamp, TopicPartition};
+use crate::record::{BATCH_HEADER_LEN, BatchRef, Entry, FRAME_ALIGN, FRAME_LEN, Records, Timestamp, TopicPartition};
 use crate::schedule::{Maintenance, Schedule, Work};
 use crate::{Error, ErrorKind, Result};
 use parking_lot::{Mutex, RwLock};
@@ -744,26 +744,25 @@ pub(crate) struct Frames {
     buffer_start: u32,
     /// Where the frame of the current batch lies in the buffer.
     current: usize,
+    /// The count of records that the last read has brought. The next one is likely to bring as many.
+    count_before: usize,
 }
 
 impl Frames {
     pub(crate) fn new(position: u32) -> Self {
-        Self { position, buffer: Arc::default(), buffer_start: 0, current: 0 }
+        Self { position, buffer: Arc::default(), buffer_start: 0, current: 0, count_before: 0 }
     }
 
     /// Goes to the next batch. Returns `None` if there is no good one here, or if it does not end before `end`.
-    #[inline(always)]
     pub(crate) fn next(&mut self, segment: &Segment, end: u32) -> Result<Option<Frame>> {
         let at = self.fill(segment, FRAME_LEN + BATCH_HEADER_LEN, end)?;
         let Some(frame) = Frame::get(&self.buffer[at..], segment, self.position) else { return Ok(None) };
-        let len = FRAME_LEN + frame.len as usize;
-        let at = self.fill(segment, len, end)?;
-        let is_good = self.buffer.get(at + FRAME_LEN..at + len).is_some_and(|batch| BatchRef::verify(batch).is_some());
-        if !is_good {
+        let at = self.fill(segment, frame.framed_len(), end)?;
+        if frame.batch(&self.buffer[at..]).is_none() {
             return Ok(None);
         }
         self.current = at;
-        self.position = align(self.position + len as u32);
+        self.position = align(self.position + frame.framed_len() as u32);
         Ok(Some(frame))
     }
 
@@ -802,35 +801,43 @@ impl Frames {
     ///
     /// Returns `None` if the segment has no good batch for them here.
     pub(crate) fn records(&mut self, segment: &Segment, offsets: Range<u64>, id: &TopicPartition) -> Result<Option<Records>> {
-        let (end, mut entries, mut next_offset) = (segment.end(), Vec::new(), offsets.start);
-        // Behind the last batch that was used up. The next call goes on here.
-        let mut position = self.position;
-        while (next_offset == offsets.start || self.has_next()) && position < end && self.next(segment, end)?.is_some() {
-            let batch = self.batch();
-            if batch.base_offset() >= offsets.end {
+        let end = segment.end();
+        loop {
+            let position = self.position;
+            if position >= end || self.next(segment, end)?.is_none() || self.batch().base_offset() >= offsets.end {
+                self.position = position;
+                return self.records_behind_damage(segment, offsets, id);
+            }
+            if self.batch().next_offset() > offsets.start {
                 break;
             }
-            if batch.next_offset() > offsets.start {
-                match batch.decode(&self.buffer, self.current, &mut entries) {
-                    Err(error) if next_offset == offsets.start => return Err(error),
-                    // The good batches before it come first.
-                    Err(_) => break,
-                    Ok(()) => next_offset = batch.next_offset(),
-                }
-                if next_offset > offsets.end {
-                    // A later call may want the rest of this batch.
-                    break;
-                }
-            }
-            position = self.position;
         }
-        self.position = position;
-        let found = offsets.start..next_offset.min(offsets.end);
-        if found.is_empty() {
-            self.records_behind_damage(segment, offsets, id)
-        } else {
-            Ok(Some(Records::new(id, &self.buffer, entries, found)))
+        let mut entries = Vec::with_capacity(self.count_before);
+        self.batch().decode(&self.buffer, self.current, &mut entries)?;
+        let next_offset = self.decode_following(segment, offsets.end, &mut entries);
+        self.count_before = entries.len();
+        Ok(Some(Records::new(id, &self.buffer, entries, offsets.start..next_offset.min(offsets.end))))
+    }
+
+    /// Decodes the batches that follow on the current one in the buffer and begin before the offset `until`. Returns the offset behind them.
+    ///
+    /// It stops at a batch that is damaged or wrong. So the good ones before it come first, and the next read finds the error.
+    #[inline(never)]
+    fn decode_following(&mut self, segment: &Segment, until: u64, entries: &mut Vec<Entry>) -> u64 {
+        let (buffer, start) = (&self.buffer[..], self.buffer_start);
+        let (mut last, mut at, mut next_offset) = (self.current, (self.position - start) as usize, self.batch().next_offset());
+        while next_offset < until
+            && let Some(bytes) = buffer.get(at..)
+            && let Some(batch) = Frame::get(bytes, segment, start + at as u32).and_then(|frame| frame.batch(bytes))
+            && batch.base_offset() == next_offset
+            && batch.decode(buffer, at, entries).is_ok()
+        {
+            (last, next_offset) = (at, batch.next_offset());
+            at = align((at + FRAME_LEN + batch.bytes.len()) as u32) as usize;
         }
+        // A later call may want the rest of the last batch.
+        self.position = start + if next_offset > until { last } else { at } as u32;
+        next_offset
     }
 
     /// Goes on at the next good batch, if none before it can have the first offset.
@@ -840,13 +847,6 @@ impl Frames {
         let is_passed = self.find(segment, segment.end())?.is_some() && self.batch().base_offset() <= offsets.start;
         self.position = if is_passed { self.batch_position() } else { position };
         if is_passed { self.records(segment, offsets, id) } else { Ok(None) }
-    }
-
-    /// Whether the buffer has the next batch as a whole, so that [`Frames::next`] does not replace the buffer. The batch may be damaged.
-    fn has_next(&self) -> bool {
-        let at = (self.position - self.buffer_start) as usize;
-        at + FRAME_LEN + BATCH_HEADER_LEN <= self.buffer.len()
-            && u32_at(&self.buffer, at + 4) as usize <= self.buffer.len() - at - FRAME_LEN
     }
 
     /// Goes to the next position at which a frame can begin. Returns whether only zeros were skipped.

@@ -259,7 +259,7 @@ impl Records {
     pub(crate) fn bytes_len(&self) -> usize {
         let len = |chunk: &Chunk| match chunk.entries() {
             [] => 0,
-            [first, ..] => chunk.entries()[chunk.range.len() - 1].value.end() - first.key.at as usize,
+            [first, ..] => chunk.entries()[chunk.range.len() - 1].value.end() - first.key.start(),
         };
         self.chunks.iter().map(len).sum()
     }
@@ -280,7 +280,7 @@ impl Records {
     pub(crate) fn split_to(&mut self, count_max: usize, bytes_max: usize) -> Self {
         let Some(chunk) = self.chunks.last_mut() else { return Self::default() };
         let entries = chunk.entries();
-        let start = entries.first().map_or(0, |first| first.key.at as usize);
+        let start = entries.first().map_or(0, |first| first.key.start());
         let count = entries.partition_point(|entry| entry.value.end() - start <= bytes_max).max(1).min(count_max);
         if count >= entries.len() {
             return std::mem::take(self);
@@ -338,6 +338,13 @@ impl<'a> Iterator for Iter<'a> {
             let chunk = self.chunks.next()?;
             self.current = Some((&chunk.batches, chunk.entries().iter()));
         }
+    }
+
+    #[inline]
+    fn fold<B, F: FnMut(B, RecordRef<'a>) -> B>(self, init: B, mut step: F) -> B {
+        let chunks = self.chunks.map(|chunk| (&*chunk.batches, chunk.entries().iter()));
+        let parts = self.current.into_iter().chain(chunks);
+        parts.fold(init, |done, (batches, entries)| entries.fold(done, |done, entry| step(done, RecordRef { batches, entry })))
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
@@ -437,7 +444,7 @@ impl<'a> RecordRef<'a> {
     #[doc = example!(end)]
     #[inline]
     pub fn value(&self) -> &'a [u8] {
-        self.entry.value.of(&self.batches.buffer).unwrap_or_default()
+        &self.batches.buffer[self.entry.value.start()..self.entry.value.end()]
     }
 
     /// Whether the record has no value. An empty value is a value.

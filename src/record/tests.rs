@@ -198,6 +198,21 @@ fn a_batch_that_is_used_again_is_like_a_new_one() {
     }
 }
 
+/// Records with small numbers are decoded in another way than the others. So each field gets many values in its first two bytes.
+#[test]
+fn short_records_are_decoded_like_others() {
+    let record = Plain { key: Some(vec![2; 70]), value: Some(vec![0; 70]), ..Plain::default() };
+    let batch = build(&[record], TimestampSource::Producer);
+    // The length, the timestamp, the offset, the lengths of key and value, and the count of headers.
+    for at in [0, 3, 4, 5, 77, 149].map(|at| BATCH_HEADER_LEN + at) {
+        for (first, second) in (0..=255).flat_map(|first| [0, 1, 2, 0x7f, 0x80, 0x81].map(|second| (first, second))) {
+            let mut changed = batch.clone();
+            changed[at..].iter_mut().zip([first, second]).for_each(|(byte, new)| *byte = new);
+            compare(&changed);
+        }
+    }
+}
+
 #[test]
 fn hostile_numbers_are_refused() {
     let header = &golden("plain")[..BATCH_HEADER_LEN];
