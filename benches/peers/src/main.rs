@@ -9,7 +9,7 @@
 //! ```
 //!
 //! All logs do the same work, in turns: each round measures each log once, in a process and a directory of its own. A figure is the
-//! median of all rounds. Everything that was appended is read back and checked.
+//! median of 15 rounds, or of at least 3 if the log is slow. Everything that was appended is read back and checked.
 
 mod logs;
 mod report;
@@ -21,10 +21,15 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 use std::{env, fs};
 use work::{ROWS, Row};
 
-const ROUNDS: usize = 3;
+/// The speed of a virtual machine changes by a third from one second to the next. So the median needs many rounds.
+const ROUNDS: usize = 15;
+/// After so many rounds, a log is left out if it has taken this time for the row.
+const ROUNDS_MIN: usize = 3;
+const PATIENCE: Duration = Duration::from_secs(20);
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = env::args().skip(1).collect();
@@ -52,11 +57,13 @@ fn run(directory: &Path, rounds: usize, divisor: u64, word: &str) -> Result<()> 
     fs::create_dir(directory)?;
     let mut figures = BTreeMap::<_, Vec<f64>>::new();
     for (number, row) in ROWS.iter().enumerate().filter(|(_, row)| row.figures[0].name.contains(word)) {
+        let mut times = vec![Duration::ZERO; row.logs.len()];
         for round in 1..=rounds {
-            for log in row.logs {
-                let name = row.figures[0].name;
+            for (log, time) in row.logs.iter().zip(&mut times).filter(|(_, time)| round <= ROUNDS_MIN || **time < PATIENCE) {
+                let (name, started) = (row.figures[0].name, Instant::now());
                 let results = in_processes(number, log, &directory.join(log), divisor)
                     .map_err(|error| format!("{name}, {log}: {error}"))?;
+                *time += started.elapsed();
                 eprintln!("{round} of {rounds}: {name}, {log}: {results:.1?}");
                 for (figure, result) in row.figures.iter().zip(results) {
                     figures.entry((figure.name.to_owned(), log.to_string())).or_default().push(result);
