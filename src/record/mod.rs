@@ -1,6 +1,7 @@
 //! Records: what is stored, and what is read.
 
 mod batch;
+mod decode;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod naive;
 #[cfg(test)]
@@ -10,10 +11,11 @@ pub use crate::clock::Timestamp;
 pub use batch::Batch;
 #[cfg(feature = "cluster")]
 pub(crate) use batch::place;
-pub(crate) use batch::{BATCH_HEADER_LEN, BatchRef, Entry, FRAME_ALIGN, FRAME_LEN, empty_batch};
+pub(crate) use batch::{BATCH_HEADER_LEN, BatchRef, FRAME_ALIGN, FRAME_LEN, empty_batch};
+pub(crate) use decode::Entry;
 
 use crate::Result;
-use batch::headers;
+use decode::headers;
 use std::fmt;
 use std::iter::FusedIterator;
 use std::ops::Range;

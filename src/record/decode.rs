@@ -1,0 +1,237 @@
+//! The records of a batch: checks all their fields, and notes where keys and values lie. `docs/format.md` describes a record byte by byte.
+//!
+//! Most records are *short*: they have a value and no headers, and their numbers take few bytes. They are decoded by a faster function than
+//! the others. Tests and a fuzzer compare both with the decoder in `naive.rs`.
+
+use super::Header;
+use super::batch::{BATCH_HEADER_LEN, BatchRef, NULL};
+use crate::clock::Timestamp;
+
+/// Length, attributes, timestamp, offset, lengths of key and value, count of headers: each has a byte at least.
+const RECORD_LEN_MIN: usize = 7;
+
+/// A record that was decoded.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Entry {
+    pub(super) offset: u64,
+    pub(super) timestamp: Timestamp,
+    pub(super) key: Span,
+    /// The headers follow on the value.
+    pub(super) value: Span,
+}
+
+/// Adds the records of a batch to `entries`. It begins at `start` in `buffer`, and is not compressed. `None`: a record is wrong.
+#[inline(always)]
+pub(super) fn decode_records(batch: BatchRef<'_>, buffer: &[u8], start: usize, entries: &mut Vec<Entry>) -> Option<()> {
+    let (at, base_offset) = ((start + BATCH_HEADER_LEN) as u32, batch.base_offset());
+    let mut decoder = Decoder { buffer, at, base_offset, base_timestamp: batch.base_timestamp(), next_offset: base_offset };
+    match batch.count() {
+        1 => match decoder.next_short() {
+            Some(entry) => entries.push(entry),
+            None => decoder = decoder.add_to(entries, 1)?,
+        },
+        count if count <= batch.bytes.len() / RECORD_LEN_MIN => decoder = decoder.add_to(entries, count)?,
+        _ => return None,
+    }
+    (decoder.at as usize == start + batch.bytes.len() && decoder.next_offset <= batch.next_offset()).then_some(())
+}
+
+/// Decodes one record after the other.
+///
+/// A wrong length may lead behind the batch. The position only grows, so the caller checks it once, behind the last record.
+#[derive(Clone, Copy)]
+struct Decoder<'a> {
+    buffer: &'a [u8],
+    /// Where the next record begins.
+    at: u32,
+    base_offset: u64,
+    base_timestamp: i64,
+    /// The next record has at least this offset.
+    next_offset: u64,
+}
+
+impl Decoder<'_> {
+    /// Adds `count` records to `entries`. `None`: one of them is wrong.
+    #[inline(never)]
+    fn add_to(mut self, entries: &mut Vec<Entry>, count: usize) -> Option<Self> {
+        let first = entries.len();
+        entries.resize_with(first + count, Entry::default);
+        // If a record is not short, those behind it are likely to be the same.
+        for entry in self.fill_short(&mut entries[first..]) {
+            *entry = self.next()?;
+        }
+        Some(self)
+    }
+
+    /// Decodes records as long as they are short. Returns the entries that are left.
+    ///
+    /// The loop calls nothing, so all that it needs stays in registers.
+    #[inline(never)]
+    fn fill_short<'e>(&mut self, mut entries: &'e mut [Entry]) -> &'e mut [Entry] {
+        let mut decoder = *self;
+        while let Some(entry) = entries.first_mut()
+            && let Some(next) = decoder.next_short()
+        {
+            *entry = next;
+            entries = &mut entries[1..];
+        }
+        *self = decoder;
+        entries
+    }
+
+    /// Decodes any record. `None`: it is wrong.
+    #[inline(always)]
+    fn next(&mut self) -> Option<Entry> {
+        let (body, end) = Span::decode(self.buffer, self.at as usize)?;
+        let record = self.buffer.get(..end)?;
+        // The first byte of a record has its attributes. None are in use.
+        let (timestamp_delta, at) = varint(record, body.start() + 1, 64)?;
+        let (offset_delta, at) = varint(record, at, 32).filter(|(number, _)| number & 1 == 0)?;
+        let (key, at) = Span::decode(record, at)?;
+        let (value, at) = Span::decode(record, at)?;
+        if record.get(at..)? != [0] {
+            check_headers(record, at)?;
+        }
+        self.advance(end, offset_delta >> 1, unzigzag(timestamp_delta), key, value)
+    }
+
+    /// Decodes a short record. `None`: it is not short, or it is wrong. Then the decoder is unchanged.
+    #[inline(always)]
+    fn next_short(&mut self) -> Option<Entry> {
+        let start = self.at as usize;
+        // One check of the bounds is enough for all fields in front of the key.
+        let head: &[u8; 11] = self.buffer.get(start..start + 11)?.first_chunk()?;
+        let (len, body) = short_number(head, 0)?;
+        let (timestamp_delta, at) = match short_number(head, body + 1) {
+            Some((delta, at)) => (delta as i64, at),
+            None => varint(head, body + 1, 28).map(|(number, at)| (unzigzag(number), at))?,
+        };
+        let (offset_delta, at) = short_number(head, at)?;
+        let (key, at) = if u64::from(head[at]) == NULL {
+            Span::new(start + at + 1, None)
+        } else {
+            short_number(head, at).map(|(len, at)| Span::new(start + at, Some(len)))?
+        };
+        let (value_len, value_at) = short_number(self.buffer.get(at..at + 2)?, 0)?;
+        let (value, at) = Span::new(at + value_at, Some(value_len));
+        // The count of headers is the last byte.
+        if at + 1 != start + body + len || *self.buffer.get(at)? != 0 {
+            return None;
+        }
+        self.advance(at + 1, offset_delta as u64, timestamp_delta, key, value)
+    }
+
+    /// Goes to the `end` of a record, if its offset is higher than the last one.
+    #[inline(always)]
+    fn advance(&mut self, end: usize, offset_delta: u64, timestamp_delta: i64, key: Span, value: Span) -> Option<Entry> {
+        let offset = Some(self.base_offset + offset_delta).filter(|offset| *offset >= self.next_offset)?;
+        (self.at, self.next_offset) = (end as u32, offset + 1);
+        let timestamp = Timestamp::from_millis(self.base_timestamp.wrapping_add(timestamp_delta));
+        Some(Entry { offset, timestamp, key, value })
+    }
+}
+
+/// 0, 1, 2, 3 become 0, -1, 1, -2.
+fn unzigzag(value: u64) -> i64 {
+    (value >> 1) as i64 ^ -((value & 1) as i64)
+}
+
+/// Decodes the number that begins at `at`. It has up to `bits` bits. Returns the position behind it as well.
+#[inline(always)]
+fn varint(from: &[u8], at: usize, bits: u32) -> Option<(u64, usize)> {
+    let mut value = u64::from(*from.get(at)?);
+    if value < 0x80 {
+        return Some((value, at + 1));
+    }
+    value -= 0x80;
+    for index in 1..bits.div_ceil(7) {
+        let (byte, shift) = (*from.get(at + index as usize)?, index * 7);
+        let part = u64::from(byte & 0x7f);
+        value |= part << shift;
+        if byte < 0x80 {
+            let fits = shift + 7 <= bits || part >> (bits - shift) == 0;
+            return fits.then_some((value, at + index as usize + 1));
+        }
+    }
+    None
+}
+
+/// Decodes a number from 0 to 8,191 that begins at `at`. Returns the position behind it as well. `None`: it is another number.
+#[inline(always)]
+fn short_number(from: &[u8], at: usize) -> Option<(usize, usize)> {
+    let both = usize::from(u16::from_le_bytes(*from.get(at..)?.first_chunk()?));
+    // The lowest bit is the sign, and the highest bit of a byte says that another one follows.
+    if both & 0x81 == 0 {
+        return Some(((both & 0xff) >> 1, at + 1));
+    }
+    // Adding the first byte as a negative number removes its highest bit, and moves the others up to those of the second byte.
+    (both & 0x8001 == 0).then(|| (both.wrapping_add_signed(isize::from(both as i8)) >> 2, at + 2))
+}
+
+/// Where the key or the value of a record lies. If there is none, `start` is the largest number.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Span {
+    start: u32,
+    end: u32,
+}
+
+impl Span {
+    /// The bytes from `start` on, and the position behind them. It may be beyond the end of the buffer.
+    #[inline(always)]
+    fn new(start: usize, len: Option<usize>) -> (Self, usize) {
+        let end = start + len.unwrap_or(0);
+        (Self { start: len.map_or(u32::MAX, |_| start as u32), end: end as u32 }, end)
+    }
+
+    /// Decodes the length at `at`. Returns the position behind the bytes as well.
+    #[inline(always)]
+    pub(super) fn decode(from: &[u8], at: usize) -> Option<(Self, usize)> {
+        match varint(from, at, 32)? {
+            (NULL, at) => Some(Self::new(at, None)),
+            (code, at) => (code & 1 == 0).then(|| Self::new(at, Some((code >> 1) as usize))),
+        }
+    }
+
+    /// Where the bytes begin, or would begin.
+    #[inline]
+    pub(super) fn start(self) -> usize {
+        self.start.min(self.end) as usize
+    }
+
+    #[inline]
+    pub(super) fn end(self) -> usize {
+        self.end as usize
+    }
+
+    /// The bytes. `None`: there is no key or value.
+    #[inline]
+    pub(super) fn of(self, buffer: &[u8]) -> Option<&[u8]> {
+        buffer.get(self.start as usize..self.end())
+    }
+}
+
+/// Decodes the header that begins at `at`. Returns the position behind it as well.
+fn header(from: &[u8], at: usize) -> Option<(Header<'_>, usize)> {
+    let (name, at) = Span::decode(from, at)?;
+    let (value, at) = Span::decode(from, at)?;
+    Some((Header { name: str::from_utf8(name.of(from)?).ok()?, value: value.of(from) }, at))
+}
+
+/// The headers whose count stands at `at`. They were checked.
+pub(super) fn headers(from: &[u8], at: usize) -> impl Iterator<Item = Header<'_>> {
+    let (count, mut at) = varint(from, at, 32).unwrap_or_default();
+    (0..count >> 1).map_while(move |_| {
+        let header;
+        (header, at) = self::header(from, at)?;
+        Some(header)
+    })
+}
+
+/// Checks that there are as many headers from `at` on as their count says, and nothing more.
+fn check_headers(record: &[u8], at: usize) -> Option<()> {
+    let (count, mut at) = varint(record, at, 32)?;
+    for _ in 0..count >> 1 {
+        (_, at) = header(record, at)?;
+    }
+    (count & 1 == 0 && at == record.len()).then_some(())
+}
