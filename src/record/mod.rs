@@ -253,7 +253,7 @@ impl Records {
     /// let records = consumer.poll(Duration::ZERO)?;
     /// assert!(records.iter().map(|record| record.value()).eq([b"a", b"b", b"c"]));
     #[doc = example!(end)]
-    pub fn iter(&self) -> Iter<'_> {
+    pub fn iter(&self) -> RecordIter<'_> {
         self.into_iter()
     }
 
@@ -308,25 +308,32 @@ impl fmt::Debug for Records {
 
 impl<'a> IntoIterator for &'a Records {
     type Item = RecordRef<'a>;
-    type IntoIter = Iter<'a>;
+    type IntoIter = RecordIter<'a>;
 
-    fn into_iter(self) -> Iter<'a> {
-        Iter { chunks: self.chunks.iter(), current: None }
+    fn into_iter(self) -> RecordIter<'a> {
+        RecordIter { chunks: self.chunks.iter(), current: None }
     }
 }
 
 /// An iterator over [`Records`].
 ///
 #[doc = example!(consumer)]
+/// let records = consumer.poll(Duration::ZERO)?;
+/// let mut rest: RecordIter<'_> = records.iter();
+/// rest.next();
+/// assert_eq!(rest.len(), 2);
+#[doc = example!(end)]
+///
+#[doc = example!(consumer)]
 /// assert_eq!(consumer.poll(Duration::ZERO)?.iter().skip(1).len(), 2);
 #[doc = example!(end)]
 #[derive(Clone)]
-pub struct Iter<'a> {
+pub struct RecordIter<'a> {
     chunks: std::slice::Iter<'a, Chunk>,
     current: Option<(&'a Batches, std::slice::Iter<'a, Entry>)>,
 }
 
-impl<'a> Iterator for Iter<'a> {
+impl<'a> Iterator for RecordIter<'a> {
     type Item = RecordRef<'a>;
 
     #[inline]
@@ -356,10 +363,10 @@ impl<'a> Iterator for Iter<'a> {
     }
 }
 
-impl ExactSizeIterator for Iter<'_> {}
-impl FusedIterator for Iter<'_> {}
+impl ExactSizeIterator for RecordIter<'_> {}
+impl FusedIterator for RecordIter<'_> {}
 
-impl fmt::Debug for Iter<'_> {
+impl fmt::Debug for RecordIter<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_list().entries(self.clone()).finish()
     }
