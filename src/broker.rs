@@ -167,7 +167,7 @@ impl BrokerOptions {
         /// let broker = Broker::options().clock(Clock::manual(noon)).open_in_memory()?;
         /// let log = broker.create_topic("orders", TopicOptions::new())?.partition(0)?;
         /// log.append([Record::new("42")]).wait()?;
-        /// assert_eq!(log.read(0).next().unwrap()?.iter().next().unwrap().timestamp(), noon);
+        /// assert_eq!(log.read(0).next().unwrap()?.first().unwrap().timestamp(), noon);
         #[doc = example!(end)]
         clock: Clock => shared.clock;
 

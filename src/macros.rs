@@ -95,7 +95,7 @@ macro_rules! given {
         # let headers = [Header::new(\"type\", \"paid\")];\n\
         # orders.partition(0)?.append([Record::new(\"42\").key(\"alice\").headers(&headers)]).wait()?;\n\
         # let records = orders.partition(0)?.read(0).next().unwrap()?;\n\
-        # let record = records.iter().next().unwrap();\n\
+        # let record = records.first().unwrap();\n\
         // `record` is the first one in \"orders\": key \"alice\", value \"42\", header \"type\" = \"paid\".\n"
     )};
     (table) => { concat!(given!(broker), "\

@@ -457,7 +457,7 @@ impl Consumer {
     ///
     #[doc = example!(consumer)]
     /// let records = consumer.poll(Duration::ZERO)?;
-    /// consumer.commit_through(&records.iter().next().unwrap()).wait()?; // only "a" is done
+    /// consumer.commit_through(&records.first().unwrap()).wait()?; // only "a" is done
     /// assert_eq!(consumer.committed(("orders", 0))?, Some(1.into()));
     #[doc = example!(end)]
     ///

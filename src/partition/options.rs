@@ -194,7 +194,7 @@ impl PartitionOptions {
         /// }
         /// log.maintain()?;
         /// // Version 0 is gone. Version 1 stays until the file of version 2 is complete.
-        /// assert_eq!(log.read(0).next().unwrap()?.iter().next().unwrap().offset(), 1);
+        /// assert_eq!(log.read(0).next().unwrap()?.first().unwrap().offset(), 1);
         #[doc = example!(end)]
         compaction: Compaction => settings.compaction;
 
@@ -288,7 +288,7 @@ impl PartitionOptions {
         /// let noon = Timestamp::from_millis(12 * 3_600_000);
         /// let log = Partition::options().clock(Clock::manual(noon)).open_in(disk.root())?;
         /// log.append([Record::new("42")]).wait()?;
-        /// assert_eq!(log.read(0).next().unwrap()?.iter().next().unwrap().timestamp(), noon);
+        /// assert_eq!(log.read(0).next().unwrap()?.first().unwrap().timestamp(), noon);
         #[doc = example!(end)]
         clock: Clock => shared.clock;
 

@@ -45,7 +45,7 @@ impl Partition {
     ///
     #[doc = example!(abc)]
     /// let last = log.last_record()?.expect("the log is not empty");
-    /// assert!(last.iter().map(|record| record.value()).eq([b"c"]));
+    /// assert_eq!((last.len(), last.first().unwrap().value()), (1, &b"c"[..]));
     #[doc = example!(end)]
     ///
     /// # Errors
@@ -57,7 +57,7 @@ impl Partition {
             let (_, base_offset) = self.inner.batch_at(end - 1)?;
             let from = base_offset.max(self.inner.start());
             let records = self.read(from).until(end).next().transpose()?;
-            if let Some(last) = records.iter().flatten().last() {
+            if let Some(last) = records.as_ref().and_then(Records::last) {
                 return self.read(last.offset()).until(last.offset() + 1).next().transpose();
             }
             // Nothing is left of this batch.

@@ -27,7 +27,7 @@ use std::sync::Arc;
 /// let log = options.timestamps(TimestampSource::Append).open_in(disk.root())?;
 /// log.append([Record::new("42").timestamp(Timestamp::from_millis(-1))]).wait()?;
 /// let records = log.read(0).next().unwrap()?;
-/// assert_eq!(records.iter().next().unwrap().timestamp(), clock.timestamp());
+/// assert_eq!(records.first().unwrap().timestamp(), clock.timestamp());
 #[doc = example!(end)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TimestampSource {
@@ -154,7 +154,7 @@ impl<'a> Record<'a> {
     #[doc = example!(log)]
     /// log.append([Record::new("{}").headers(&[Header::new("format", "json")])]).wait()?;
     /// let records = log.read(0).next().unwrap()?;
-    /// assert_eq!(records.iter().next().unwrap().header("format"), Some(&b"json"[..]));
+    /// assert_eq!(records.first().unwrap().header("format"), Some(&b"json"[..]));
     #[doc = example!(end)]
     #[must_use]
     pub fn headers(self, headers: &'a [Header<'a>]) -> Self {
@@ -255,6 +255,26 @@ impl Records {
     #[doc = example!(end)]
     pub fn iter(&self) -> RecordIter<'_> {
         self.into_iter()
+    }
+
+    /// The first record, or `None` if there are no records.
+    ///
+    #[doc = example!(consumer)]
+    /// let records = consumer.poll(Duration::ZERO)?;
+    /// assert_eq!(records.first().unwrap().value(), b"a");
+    #[doc = example!(end)]
+    pub fn first(&self) -> Option<RecordRef<'_>> {
+        self.iter().next()
+    }
+
+    /// The last record, or `None` if there are no records.
+    ///
+    #[doc = example!(consumer)]
+    /// let records = consumer.poll(Duration::ZERO)?;
+    /// assert_eq!(records.last().unwrap().value(), b"c");
+    #[doc = example!(end)]
+    pub fn last(&self) -> Option<RecordRef<'_>> {
+        self.chunks.iter().rev().find_map(|chunk| Some(RecordRef { batches: &chunk.batches, entry: chunk.entries().last()? }))
     }
 
     /// The length of the records in their batches.
@@ -429,7 +449,7 @@ impl<'a> RecordRef<'a> {
     #[doc = example!(log)]
     /// log.append([Record::new("42").timestamp(Timestamp::from_millis(7))]).wait()?;
     /// let records = log.read(0).next().unwrap()?;
-    /// assert_eq!(records.iter().next().unwrap().timestamp().as_millis(), 7);
+    /// assert_eq!(records.first().unwrap().timestamp().as_millis(), 7);
     #[doc = example!(end)]
     #[inline]
     pub fn timestamp(&self) -> Timestamp {
