@@ -59,6 +59,12 @@ impl From<(&str, u32)> for TopicPartition {
     }
 }
 
+impl From<&Self> for TopicPartition {
+    fn from(partition: &Self) -> Self {
+        partition.clone()
+    }
+}
+
 impl fmt::Display for TopicPartition {
     /// For example `orders-0`, as Kafka writes it.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -427,7 +433,7 @@ impl<'a> RecordRef<'a> {
     #[doc = example!(consumer)]
     /// let records = consumer.poll(Duration::ZERO)?;
     /// let failed = records.iter().last().unwrap();
-    /// consumer.seek(failed.topic_partition().clone(), failed.offset())?; // try this record again
+    /// consumer.seek(failed.topic_partition(), failed.offset())?; // try this record again
     /// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 1);
     #[doc = example!(end)]
     pub fn topic_partition(&self) -> &'a TopicPartition {
