@@ -343,9 +343,14 @@ impl Segment {
     }
 
     /// Lets the background thread of `schedule` do the same while appends go on. Without such a thread, this does nothing.
-    pub(crate) fn reserve_soon(self: &Arc<Self>, window: &mut Window, len: u32, schedule: &Arc<Schedule>) {
+    ///
+    /// With a `window`, the thread also maps the next pages.
+    pub(crate) fn reserve_soon(self: &Arc<Self>, window: Option<&mut Window>, len: u32, schedule: &Arc<Schedule>) {
         if schedule.maintenance == Maintenance::Background && schedule.start().is_ok() {
-            self.reservation.want(&*self.file, window, self.end()..len);
+            self.reservation.want(len);
+            if let Some(window) = window {
+                self.reservation.want_mapped(&*self.file, window, self.end()..len);
+            }
             schedule.add(Duration::ZERO, Arc::downgrade(self));
         }
     }
@@ -391,7 +396,7 @@ impl Segment {
         let position = self.end.load(Ordering::Relaxed);
         let len = (framed.len() - FRAME_LEN) as u32;
         let frame = Frame { len, synced: self.synced(), time: now }.to_bytes(framed, self.salt, position);
-        // The frame does not go through `framed`: the copy would have to wait for bytes that were just written.
+        // The frame does not go through `framed`: the processor stalls if it copies bytes that it has just stored.
         if !window.write(frame, &framed[FRAME_LEN..], position) {
             framed[..FRAME_LEN].copy_from_slice(&frame);
             self.file.write_at(framed, position.into())?;
@@ -913,11 +918,10 @@ mod tests {
     #[test]
     fn a_sealed_segment_grows_no_more() -> Result<()> {
         let segment = Segment::create(&*SimDisk::new(1).root(), None, 0, 1)?;
-        let want = |len| segment.reservation.want(&*segment.file, &mut Window::default(), HEADER_LEN..len);
-        want(5 << 20);
+        segment.reservation.want(5 << 20);
         segment.clone().run();
         assert_eq!(segment.file_len()?, 5 << 20);
-        want(6 << 20);
+        segment.reservation.want(6 << 20);
         segment.seal()?;
         segment.clone().run();
         assert!(segment.read_sealed()?);

@@ -1,7 +1,7 @@
 //! Writing to a file by copying into mapped memory, and preparing the space for that.
 //!
 //! The system needs half as long for new pages as the appends need to fill them. So for a file that grows fast, another thread extends the
-//! file, maps the pages in front of the appends, and unmaps those behind them. The appends then make no system call and meet no page fault.
+//! file, maps the pages in front of the appends, and unmaps those behind them. The appends then make hardly any system call, and meet few page faults.
 
 use crate::Result;
 use crate::disk::File;
@@ -83,9 +83,14 @@ impl Window {
         true
     }
 
-    /// Notes how much the file has grown between the last two syncs. If that is little, the next sync will come soon as well.
-    pub(crate) fn expect_sync_after(&mut self, bytes: u64) {
-        self.system_calls = if bytes > (2 * LARGE_PAGE).into() { SYSTEM_CALLS } else { 0 };
+    /// Leaves the next writes to system calls, because the file is about to be synced.
+    pub(crate) fn begin_system_calls(&mut self) {
+        self.system_calls = 0;
+    }
+
+    /// Copies all further writes, because no sync will come soon.
+    pub(crate) fn end_system_calls(&mut self) {
+        self.system_calls = SYSTEM_CALLS;
     }
 }
 
@@ -96,14 +101,14 @@ impl Map {
         Some(Arc::new(Self { memory, range }))
     }
 
-    /// Unmaps the large pages before `position`, and maps the one that follows on it. The file has space up to `reserved`.
+    /// Unmaps the large pages before `position`, and maps those that follow on it. The file has space up to `reserved`.
     ///
     /// This only saves time, so errors do not matter. Without it, the first write to a page maps the page.
     #[cfg(target_os = "linux")]
     fn advance(&self, position: u32, reserved: u32) {
         let place = |position: u32| (position.clamp(self.range.start, self.range.end) - self.range.start) as usize;
         let page = position / LARGE_PAGE * LARGE_PAGE;
-        // The last batch before a step begins in the page before.
+        // Two pages, because `position` may still lie just before the page that the appends are about to fill.
         let (next, end) = (place(page + LARGE_PAGE), place((page + 3 * LARGE_PAGE).min(reserved)));
         if next < end {
             let _ = self.memory.advise_range(memmap2::Advice::PopulateWrite, next, end - next);
@@ -124,7 +129,7 @@ pub(crate) struct Reservation {
     /// [`Reservation::prepare`] extends the file to this length, if that is more.
     wanted_len: AtomicU32,
     extending: Mutex<()>,
-    /// The map of the appender's window.
+    /// The map of the appender's window, if [`Reservation::prepare`] has to move on in it.
     map: Mutex<Weak<Map>>,
 }
 
@@ -144,8 +149,13 @@ impl Reservation {
         Ok(())
     }
 
-    /// Lets the next call of [`Reservation::prepare`] make these bytes ready for `window`.
-    pub(crate) fn want(&self, file: &dyn File, window: &mut Window, wanted: Range<u32>) {
+    /// Lets the next call of [`Reservation::prepare`] extend the file to `len`.
+    pub(crate) fn want(&self, len: u32) {
+        self.wanted_len.store(len, Ordering::Relaxed);
+    }
+
+    /// Lets the next call of [`Reservation::prepare`] also map the pages for `window`, which will have to cover the `wanted` bytes.
+    pub(crate) fn want_mapped(&self, file: &dyn File, window: &mut Window, wanted: Range<u32>) {
         if let Some(old) = window.map.as_ref().filter(|_| !window.covers(&wanted))
             && let Some(new) = Map::new(file, old.range.start.max(wanted.start)..wanted.end + FAST_MAP_LEN)
         {
@@ -153,16 +163,15 @@ impl Reservation {
             window.map = Some(new);
         }
         *self.map.lock() = window.map.as_ref().map_or_else(Weak::new, Arc::downgrade);
-        self.wanted_len.store(wanted.end, Ordering::Relaxed);
     }
 
     /// Makes the wanted bytes ready, while another thread appends at `position`.
     pub(crate) fn prepare(&self, file: &dyn File, position: u32) {
-        let mut extending = self.extending.lock();
+        let map = std::mem::take(&mut *self.map.lock()).upgrade();
+        map.inspect(|map| map.advance(position, self.len.load(Ordering::Relaxed)));
         // What is wanted later comes with another call. Until then, this thread can do other work.
         let last = self.wanted_len.load(Ordering::Relaxed);
-        let map = self.map.lock().upgrade();
-        map.inspect(|map| map.advance(position, self.len.load(Ordering::Relaxed)));
+        let mut extending = self.extending.lock();
         loop {
             let reserved = self.len.load(Ordering::Relaxed);
             let len = (reserved + LARGE_PAGE).min(last).min(self.wanted_len.load(Ordering::Relaxed));
@@ -199,13 +208,14 @@ mod tests {
     #[test]
     fn bytes_stay_while_the_window_moves() -> Result<()> {
         let (file, reservation, mut window) = (&*mapped_file("moves")?, Reservation::default(), Window::default());
-        window.expect_sync_after(u64::MAX);
+        window.end_system_calls();
         // Each write reaches over the end of a large page. The last ones need another map.
         let places = (1..FAST_MAP_LEN / LARGE_PAGE + 8).map(|page| (page * LARGE_PAGE - 2, (page + 1) * LARGE_PAGE));
         for (at, reserved) in places.clone() {
             reservation.extend(file, reserved)?;
             window.map(file, at..reserved);
-            reservation.want(file, &mut window, at..reserved + 2 * LARGE_PAGE);
+            reservation.want(reserved + 2 * LARGE_PAGE);
+            reservation.want_mapped(file, &mut window, at..reserved + 2 * LARGE_PAGE);
             assert!(window.write([1], &at.to_le_bytes(), at));
             assert!(!window.write([1], &[1], reserved - 1), "the last byte is not reserved for this window");
             reservation.prepare(file, at + 5);

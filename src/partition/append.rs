@@ -23,6 +23,8 @@ const FAST_GROWTH: Duration = Duration::from_millis(20);
 /// The background thread keeps so much space ready for such a log, so that appends need not wait if it comes late. After a kill, the next
 /// open has to read all of it.
 const RESERVED_AHEAD: u32 = 2 * LARGE_PAGE;
+/// If a log grows by more between two syncs, it is worth mapping its pages ahead. Otherwise, the next sync would write them once more.
+pub(super) const RARE_SYNC: u64 = 2 * LARGE_PAGE as u64;
 const PAGE_LEN: u32 = 4096;
 /// So many segments are not complete at most. Each keeps a file open.
 const TAILS_MAX: usize = 256;
@@ -69,6 +71,8 @@ pub(super) struct Writer {
     pub(super) refusals: u32,
     /// The space that was reserved since the last sync.
     pub(super) unsynced_bytes: u64,
+    /// More than [`RARE_SYNC`] was reserved since the last sync, or between the last two.
+    pub(super) is_rarely_synced: bool,
     pub(super) grown_at: Duration,
     pub(super) clock: LogClock,
     /// What `clock` and the time of day showed when an append last looked at them.
@@ -422,7 +426,8 @@ impl Inner {
             (false, _) => (writer.position, GROWTH_MIN),
             // What is reserved counts against the limit.
             (true, true) => (writer.position, LARGE_PAGE / 4),
-            (true, false) => (writer.position.max(active.previous_end), LARGE_PAGE),
+            (true, false) if writer.is_rarely_synced => (writer.position.max(active.previous_end), LARGE_PAGE),
+            (true, false) => (writer.position, LARGE_PAGE),
         };
         let step = (grown / 2).next_power_of_two().clamp(PAGE_LEN, step_max);
         let needed = writer.position + len;
@@ -443,8 +448,13 @@ impl Inner {
         self.shared.unsynced_bytes.fetch_add(growth, Ordering::Relaxed);
         writer.unsynced_bytes += growth;
         (writer.reserved, writer.grown_at, writer.refusals) = (reserved, now, 0);
+        writer.is_rarely_synced |= writer.unsynced_bytes > RARE_SYNC;
+        if writer.is_rarely_synced {
+            writer.window.end_system_calls();
+        }
         if step == LARGE_PAGE {
-            active.reserve_soon(&mut writer.window, (reserved + RESERVED_AHEAD).min(segment_bytes_max), &self.shared.timer);
+            let window = writer.is_rarely_synced.then_some(&mut writer.window);
+            active.reserve_soon(window, (reserved + RESERVED_AHEAD).min(segment_bytes_max), &self.shared.timer);
         }
         Ok(None)
     }
@@ -489,7 +499,6 @@ impl Inner {
         };
         self.add_segment(writer, segment);
         writer.has_rest = false;
-        writer.window.expect_sync_after(writer.unsynced_bytes);
         // The next append lets the schedule complete the full segment.
         writer.sync_at = 1;
         Ok(())

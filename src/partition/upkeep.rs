@@ -2,7 +2,7 @@
 
 use crate::disk::Directory;
 use crate::error::unless;
-use crate::partition::append::Writer;
+use crate::partition::append::{RARE_SYNC, Writer};
 use crate::partition::retention::{Retention, SegmentFacts, expired};
 use crate::partition::state::StateFile;
 use crate::partition::{Inner, SYNC_DELAY, Slot, nanos};
@@ -228,7 +228,10 @@ impl Inner {
             max_timestamp: active.max_timestamp(),
         };
         writer.sync_at = 0;
-        writer.window.expect_sync_after(writer.unsynced_bytes);
+        writer.is_rarely_synced = writer.unsynced_bytes > RARE_SYNC;
+        if !writer.is_rarely_synced {
+            writer.window.begin_system_calls();
+        }
         let time = writer.clock.at(self.shared.schedule.clock.now());
         Some(Unsynced { tails: writer.tails.clone(), mark, time, bytes: std::mem::take(&mut writer.unsynced_bytes) })
     }

@@ -250,7 +250,7 @@ impl Batch {
             TimestampSource::Append => (APPEND_TIME, now.as_millis()),
         };
         let batch = &mut self.buffer[FRAME_LEN..self.end];
-        // Within a millisecond, small batches often have the same header. The checksum would have to wait for bytes that were just written.
+        // Within a millisecond, small batches often have the same header. Storing it again would stall the processor when the checksum reads it.
         let fields = (self.count as u32, self.base_timestamp, max_timestamp, attributes);
         if self.header_fields != fields {
             self.header_fields = fields;

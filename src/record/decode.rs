@@ -56,7 +56,7 @@ impl Decoder<'_> {
     fn add_to(mut self, entries: &mut Vec<Entry>, count: usize) -> Option<Self> {
         let first = entries.len();
         entries.resize_with(first + count, Entry::default);
-        // If a record is not short, those behind it are likely to be the same.
+        // If a record is not short, those behind it are probably not short either.
         for entry in self.fill_short(&mut entries[first..]) {
             *entry = self.next()?;
         }
