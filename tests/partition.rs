@@ -44,6 +44,19 @@ const PROMISES: [(&str, Promise); 20] = [
     ("`disk_bytes_max` deletes old records, or refuses new ones", disk_bytes_max),
 ];
 
+/// The clock stands still, so no sync is due by its time.
+#[test]
+fn the_background_thread_syncs_before_appends_have_to() {
+    let options = Partition::options().clock(Clock::manual(Timestamp::from_millis(0))).unsynced_bytes_max(1 << 20);
+    let log = options.durability(Durability::Written).open_in(SimDisk::new(1).root()).unwrap();
+    (0..600).for_each(|_| drop(log.append([Record::new(&[0; 1000])])));
+    let started = Instant::now();
+    while log.durable_offset() == 0 {
+        assert!(started.elapsed() < Duration::from_secs(20), "more than half of the limit waits for a sync");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
 #[test]
 fn a_flush_returns_the_error_of_a_dropped_receipt() {
     let log = Partition::options().batch_bytes_max(1024).open_in(SimDisk::new(1).root()).unwrap();

@@ -448,6 +448,9 @@ impl Inner {
         self.shared.unsynced_bytes.fetch_add(growth, Ordering::Relaxed);
         writer.unsynced_bytes += growth;
         (writer.reserved, writer.grown_at, writer.refusals) = (reserved, now, 0);
+        if self.shared.needs_sync(writer.unsynced_bytes) {
+            writer.sync_at = 1;
+        }
         writer.is_rarely_synced |= writer.unsynced_bytes > RARE_SYNC;
         if writer.is_rarely_synced {
             writer.window.end_system_calls();

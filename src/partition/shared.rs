@@ -168,6 +168,12 @@ impl Shared {
         self.unsynced_bytes.load(Relaxed) > self.limits.unsynced_bytes_max
     }
 
+    /// Whether a partition with so many unsynced bytes should be synced now, so that appends do not reach `unsynced_bytes_max`.
+    pub(super) fn needs_sync(&self, own_bytes: u64) -> bool {
+        let most = self.limits.unsynced_bytes_max;
+        self.unsynced_bytes.load(Relaxed) > most / 2 && own_bytes > most / 64
+    }
+
     /// Whether `disk_bytes_max` is set.
     pub(crate) fn limits_space(&self) -> bool {
         self.limits.disk_bytes_max < u64::MAX
