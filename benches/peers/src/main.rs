@@ -9,7 +9,7 @@
 //! ```
 //!
 //! All logs do the same work, in turns: each round measures each log once, in a process and a directory of its own. A figure is the
-//! median of 15 rounds, or of at least 3 if the log is slow. Everything that was appended is read back and checked.
+//! median of 15 rounds, or of fewer if the log is slow. Everything that was appended is read back and checked.
 
 mod logs;
 mod report;
@@ -27,9 +27,8 @@ use work::{ROWS, Row};
 
 /// The speed of a virtual machine changes by a third from one second to the next. So the median needs many rounds.
 const ROUNDS: usize = 15;
-/// After so many rounds, a log is left out if it has taken this time for the row.
-const ROUNDS_MIN: usize = 3;
-const PATIENCE: Duration = Duration::from_secs(20);
+/// A log that has taken this time for a row is left out of its further rounds.
+const PATIENCE: Duration = Duration::from_secs(15);
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = env::args().skip(1).collect();
@@ -59,7 +58,7 @@ fn run(directory: &Path, rounds: usize, divisor: u64, word: &str) -> Result<()> 
     for (number, row) in ROWS.iter().enumerate().filter(|(_, row)| row.figures[0].name.contains(word)) {
         let mut times = vec![Duration::ZERO; row.logs.len()];
         for round in 1..=rounds {
-            for (log, time) in row.logs.iter().zip(&mut times).filter(|(_, time)| round <= ROUNDS_MIN || **time < PATIENCE) {
+            for (log, time) in row.logs.iter().zip(&mut times).filter(|(_, time)| **time < PATIENCE) {
                 let (name, started) = (row.figures[0].name, Instant::now());
                 let results = in_processes(number, log, &directory.join(log), divisor)
                     .map_err(|error| format!("{name}, {log}: {error}"))?;
@@ -107,7 +106,8 @@ fn in_processes(row: usize, log: &str, directory: &Path, divisor: u64) -> Result
             return Err("the log could not be filled".into());
         }
     }
-    take_memory(ROWS[row].bytes.min(1 << 30) * 2 / divisor)?;
+    // Small records take up to twice their size in a file.
+    take_memory(ROWS[row].bytes.min(1 << 30) * 3 / divisor)?;
     let output = start("measure")?.wait_with_output()?;
     fs::remove_dir_all(directory)?;
     if divisor == 1 {
