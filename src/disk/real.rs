@@ -384,14 +384,11 @@ impl RealFile {
     }
 
     /// Writes zeros. The larger a write is, the larger are the pages that the system takes for it.
+    ///
+    /// With `fallocate` before, this would take a quarter less time. But that call reads the file system's map of free blocks, and so it
+    /// waits for the disk while a sync runs.
     fn write_zeros(&self, from: u64, to: u64) -> io::Result<()> {
         static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; LARGE_PAGE as usize]);
-        #[cfg(target_os = "linux")]
-        if to - from >= ZEROS.len() as u64 {
-            // Then the writes need not count the space block by block, which saves a quarter of their time. They meet any error again.
-            // If this changed the length, XFS would wait for the disk.
-            let _ = rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::KEEP_SIZE, from, to - from);
-        }
         let write = |at: u64| self.file.write_all_at(&ZEROS[..ZEROS.len().min((to - at) as usize)], at);
         (from..to).step_by(ZEROS.len()).try_for_each(write)
     }
