@@ -52,7 +52,7 @@ impl Journal {
         // A process that was killed may not have synced its last entries, and the leader is about to hear that they are here.
         log.flush().wait()?;
         let last = match log.last_record()? {
-            Some(records) => records.iter().last().map(|record| Entry::from_bytes(record.value())).transpose()?,
+            Some(records) => records.last().map(|record| Entry::from_bytes(record.value())).transpose()?,
             None => None,
         };
         // After a power cut, the journal may end before what was purged.

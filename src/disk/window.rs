@@ -1,7 +1,8 @@
 //! Writing to a file by copying into mapped memory, and preparing the space for that.
 //!
 //! The system needs half as long for new pages as the appends need to fill them. So for a file that grows fast, another thread extends the
-//! file, maps the pages in front of the appends, and unmaps those behind them. The appends then make hardly any system call, and meet few page faults.
+//! file. If the file is rarely synced, that thread also maps the next pages and unmaps those that were written. The appends then make hardly
+//! any system call, and meet few page faults.
 
 use crate::Result;
 use crate::disk::File;
@@ -25,9 +26,9 @@ const FAST_MAP_LEN: u32 = 32 * LARGE_PAGE;
 
 /// The part of a file that is mapped into memory: the reserved bytes that the next appends go to.
 ///
-/// They have space on the disk: if the disk were full, the system would end the process at a write to a page without space. What lies behind
-/// the appender is unmapped. So a log takes little address space, and a sync, which has to interrupt the other processors for each mapped page,
-/// finds few of them.
+/// They have space on the disk: if the disk were full, the system would end the process at a write to a page without space. Pages that
+/// were written are unmapped when the window moves, or by [`Map::advance`]. So a sync, which has to interrupt the other processors for each
+/// mapped page, finds few of them.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     map: Option<Arc<Map>>,

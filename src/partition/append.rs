@@ -23,7 +23,8 @@ const FAST_GROWTH: Duration = Duration::from_millis(20);
 /// The background thread keeps so much space ready for such a log, so that appends need not wait if it comes late. After a kill, the next
 /// open has to read all of it.
 const RESERVED_AHEAD: u32 = 2 * LARGE_PAGE;
-/// If a log grows by more between two syncs, it is worth mapping its pages ahead. Otherwise, the next sync would write them once more.
+/// A log that grows by more than this between two syncs gets its pages mapped ahead. Mapping makes a page dirty, so frequent syncs would
+/// write it twice.
 pub(super) const RARE_SYNC: u64 = 2 * LARGE_PAGE as u64;
 const PAGE_LEN: u32 = 4096;
 /// So many segments are not complete at most. Each keeps a file open.
@@ -31,6 +32,8 @@ const TAILS_MAX: usize = 256;
 /// The log is synced each time this many bytes were appended, also if nobody waits for it. Each sync writes the reserved space as well, and
 /// takes the mapped pages away from the appends for a moment.
 const SYNC_STEP: u32 = 64 << 20;
+/// As [`Writer::sync_at`]: the next append asks for a sync at once.
+const SYNC_NOW: u32 = 1;
 
 /// Copies of some settings, for appends that have no lock yet.
 #[derive(Default)]
@@ -377,7 +380,7 @@ impl Inner {
     /// Finds room for a batch of `len` bytes. Returns `false` if a limit is reached.
     #[cold]
     pub(super) fn find_room(&self, writer: &mut Writer, len: u32) -> Result<bool> {
-        writer.lack = match self.make_room(writer, len) {
+        writer.lack = match self.reserve_for(writer, len) {
             Err(error) if error.kind() == ErrorKind::TooManyFiles && writer.refusals < REFUSALS_MAX => {
                 writer.refusals += 1;
                 Some(Lack::FreeFile(error, writer.refusals))
@@ -388,7 +391,7 @@ impl Inner {
     }
 
     /// Reserves space for a batch of `len` bytes, in a new segment if the last one is full. Returns what is missing for that.
-    fn make_room(&self, writer: &mut Writer, len: u32) -> Result<Option<Lack>> {
+    fn reserve_for(&self, writer: &mut Writer, len: u32) -> Result<Option<Lack>> {
         if self.shared.has_many_unsynced() {
             return Ok(Some(Lack::Sync));
         }
@@ -426,6 +429,7 @@ impl Inner {
             (false, _) => (writer.position, GROWTH_MIN),
             // What is reserved counts against the limit.
             (true, true) => (writer.position, LARGE_PAGE / 4),
+            // A new segment goes on with the large steps of the one before.
             (true, false) if writer.is_rarely_synced => (writer.position.max(active.previous_end), LARGE_PAGE),
             (true, false) => (writer.position, LARGE_PAGE),
         };
@@ -449,7 +453,7 @@ impl Inner {
         writer.unsynced_bytes += growth;
         (writer.reserved, writer.grown_at, writer.refusals) = (reserved, now, 0);
         if self.shared.needs_sync(writer.unsynced_bytes) {
-            writer.sync_at = 1;
+            writer.sync_at = SYNC_NOW;
         }
         writer.is_rarely_synced |= writer.unsynced_bytes > RARE_SYNC;
         if writer.is_rarely_synced {
@@ -503,7 +507,7 @@ impl Inner {
         self.add_segment(writer, segment);
         writer.has_rest = false;
         // The next append lets the schedule complete the full segment.
-        writer.sync_at = 1;
+        writer.sync_at = SYNC_NOW;
         Ok(())
     }
 

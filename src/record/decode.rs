@@ -38,7 +38,7 @@ pub(super) fn decode_records(batch: BatchRef<'_>, buffer: &[u8], start: usize, e
 
 /// Decodes one record after the other.
 ///
-/// A wrong length may lead behind the batch. The position only grows, so the caller checks it once, behind the last record.
+/// A wrong length may point beyond the batch. The position only grows, so the caller checks it once, after the last record.
 #[derive(Clone, Copy)]
 struct Decoder<'a> {
     buffer: &'a [u8],
@@ -99,7 +99,7 @@ impl Decoder<'_> {
     #[inline(always)]
     fn next_short(&mut self) -> Option<Entry> {
         let start = self.at as usize;
-        // One check of the bounds is enough for all fields in front of the key.
+        // One check of the bounds covers all that comes before the key: length 2, attributes 1, timestamp 4, offset 2, length of the key 2.
         let head: &[u8; 11] = self.buffer.get(start..start + 11)?.first_chunk()?;
         let (len, body) = short_number(head, 0)?;
         let (timestamp_delta, at) = match short_number(head, body + 1) {

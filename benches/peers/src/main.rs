@@ -9,7 +9,7 @@
 //! ```
 //!
 //! All logs do the same work, in turns: each round measures each log once, in a process and a directory of its own. A figure is the
-//! median of 15 rounds, or of fewer if the log is slow. Everything that was appended is read back and checked.
+//! median of 15 rounds, or of fewer, even one, if the log is slow. Everything that was appended is read back and checked.
 
 mod logs;
 mod report;

@@ -61,7 +61,7 @@ fn write_files(broker: &Broker, directory: &Path, crashes: bool) -> Result<()> {
     let mut consumer = broker.consumer().group("parquet").subscribe(["flights"]).poll_records_max(5_000).build()?;
     loop {
         let records = consumer.poll(Duration::from_secs(1))?;
-        let Some(first) = records.iter().next() else { return Ok(()) };
+        let Some(first) = records.first() else { return Ok(()) };
         let lines = records.iter().map(|record| str::from_utf8(record.value()).unwrap_or_default());
         let flights: Vec<_> = lines.filter_map(|line| Flight::new(line, &carriers)).collect();
         // The name is the offset of the first flight. So after a crash, the same file is written again, and no flight is in two files.
