@@ -49,7 +49,8 @@ pub struct Stored {
 impl Stored {
     /// The number of the partition in its topic.
     ///
-    #[doc = example!(topic)]
+    #[doc = example!(broker)]
+    /// let orders = broker.create_topic("orders", TopicOptions::new().partitions(10))?;
     /// let stored = broker.producer().build()?.send(&orders, Record::new("42").key("alice"))?.wait()?;
     /// assert_eq!(stored.partition(), orders.partition_for_key(b"alice"));
     #[doc = example!(end)]

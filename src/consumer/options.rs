@@ -372,8 +372,10 @@ impl ConsumerOptions {
         /// The default is 1 MiB. A poll returns the first record even if that is larger.
         ///
         #[doc = setter_example!(orders)]
-        /// let mut consumer = broker.consumer().assign([("orders", 0)]).partition_bytes_max(1).build()?;
-        /// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 1);
+        /// let refunds = broker.create_topic("refunds", TopicOptions::new())?;
+        /// refunds.partition(0)?.append(["x", "y"].map(Record::new)).wait()?;
+        /// let mut consumer = broker.consumer().assign([("orders", 0), ("refunds", 0)]).partition_bytes_max(1).build()?;
+        /// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 2); // one of each partition
         #[doc = example!(end)]
         #[doc(alias = "max.partition.fetch.bytes")]
         partition_bytes_max: usize => partition_bytes_max;

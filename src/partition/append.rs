@@ -158,11 +158,13 @@ impl Partition {
     ///
     #[doc = example!(log)]
     /// let mut batch = Batch::new();
-    /// for reading in ["21.5", "21.6"] {
-    ///     batch.push(&Record::new(reading));
-    ///     log.append_batch(&mut batch).wait()?;
+    /// for readings in [["21.5", "21.6"], ["21.7", "21.8"]] {
+    ///     readings.iter().for_each(|reading| batch.push(&Record::new(reading)));
+    ///     drop(log.append_batch(&mut batch)); // `flush` returns its error
+    ///     assert!(batch.is_empty());
     /// }
-    /// assert_eq!(log.log_end_offset(), 2);
+    /// log.flush().wait()?; // one sync for all
+    /// assert_eq!(log.durable_offset(), 4);
     #[doc = example!(end)]
     ///
     /// # Errors

@@ -298,10 +298,10 @@ impl PartitionOptions {
         ///
         /// This is for simulations. Files with the same random numbers can be confused.
         ///
-        #[doc = setter_example!()]
-        /// // One number repeats a whole simulation.
+        #[doc = setter_example!(options)]
+        /// // With these options, one number repeats a whole simulation.
         /// let seed = 4711;
-        /// let log = Partition::options().seed(seed).open_in(SimDisk::new(seed).root())?;
+        /// let log = options.seed(seed).open_in(SimDisk::new(seed).root())?;
         #[doc = example!(end)]
         seed: u64 => shared.seed;
     }

@@ -349,10 +349,6 @@ impl<'a> IntoIterator for &'a Records {
 /// rest.next();
 /// assert_eq!(rest.len(), 2);
 #[doc = example!(end)]
-///
-#[doc = example!(consumer)]
-/// assert_eq!(consumer.poll(Duration::ZERO)?.iter().skip(1).len(), 2);
-#[doc = example!(end)]
 #[derive(Clone)]
 pub struct RecordIter<'a> {
     chunks: std::slice::Iter<'a, Chunk>,
@@ -432,7 +428,7 @@ impl<'a> RecordRef<'a> {
     ///
     #[doc = example!(consumer)]
     /// let records = consumer.poll(Duration::ZERO)?;
-    /// let failed = records.iter().last().unwrap();
+    /// let failed = records.last().unwrap();
     /// consumer.seek(failed.topic_partition(), failed.offset())?; // try this record again
     /// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 1);
     #[doc = example!(end)]
