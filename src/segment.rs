@@ -499,7 +499,7 @@ impl Segment {
         let end = u32_at(&footer, 24);
         let mut entries = vec![0; self.file_len()?.saturating_sub(end + FOOTER_LEN) as usize];
         self.file.read_at(&mut entries, end.into())?;
-        if crc32fast::hash(&entries) != u32_at(&footer, 36) || entries.len() % INDEX_ENTRY_LEN != 0 {
+        if crc32fast::hash(&entries) != u32_at(&footer, 36) || !entries.len().is_multiple_of(INDEX_ENTRY_LEN) {
             return Ok(false);
         }
         *self.index.write() = Index { entries, from: u32_at(&footer, 28) };

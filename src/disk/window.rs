@@ -220,7 +220,7 @@ mod tests {
             assert!(window.write([1], &at.to_le_bytes(), at));
             assert!(!window.write([1], &[1], reserved - 1), "the last byte is not reserved for this window");
             reservation.prepare(file, at + 5);
-            assert_eq!(file.len()?, (reserved + 2 * LARGE_PAGE).into());
+            assert_eq!(file.len()?, u64::from(reserved + 2 * LARGE_PAGE));
         }
         for (at, _) in places {
             let mut found = [9; 7];
