@@ -7,10 +7,11 @@
 use crate::Result;
 use crate::disk::File;
 use memmap2::{MmapOptions, MmapRaw};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 /// The size of the system's largest pages for files. A file that grows fast is extended by so many bytes at once.
 ///
@@ -137,11 +138,13 @@ pub(crate) struct Reservation {
 impl Reservation {
     /// Extends the file to `len`. It waits for another thread only if that one has not come so far.
     pub(crate) fn extend(&self, file: &dyn File, len: u32) -> Result<()> {
-        if len <= self.len.load(Ordering::Acquire) {
-            return Ok(());
+        while len > self.len.load(Ordering::Acquire) {
+            // The other thread keeps the lock for its next step. Handing it over and back would put both threads to sleep each time.
+            if let Some(_extending) = self.extending.try_lock_for(Duration::from_micros(100)) {
+                return self.extend_locked(file, len);
+            }
         }
-        let _extending = self.extending.lock();
-        self.extend_locked(file, len)
+        Ok(())
     }
 
     fn extend_locked(&self, file: &dyn File, len: u32) -> Result<()> {
@@ -172,7 +175,7 @@ impl Reservation {
         map.inspect(|map| map.advance(position, self.len.load(Ordering::Relaxed)));
         // What is wanted later comes with another call. Until then, this thread can do other work.
         let last = self.wanted_len.load(Ordering::Relaxed);
-        let mut extending = self.extending.lock();
+        let _extending = self.extending.lock();
         loop {
             let reserved = self.len.load(Ordering::Relaxed);
             let len = (reserved + LARGE_PAGE).min(last).min(self.wanted_len.load(Ordering::Relaxed));
@@ -180,8 +183,6 @@ impl Reservation {
             if len <= reserved || self.extend_locked(file, len).is_err() {
                 return;
             }
-            // An append may be waiting for this step.
-            MutexGuard::bump(&mut extending);
         }
     }
 
