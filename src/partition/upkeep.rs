@@ -448,8 +448,10 @@ impl Inner {
     ///
     /// If the space is limited, a reader that has the old file open does not keep it.
     pub(super) fn remove(&self, old: &Slot, new: Option<Name>) -> Result<()> {
-        if let Some(segment) = old.open.upgrade().filter(|_| self.shared.limits_space()) {
-            segment.revoke();
+        if self.shared.limits_space() {
+            // The file is about to be emptied. A killed process may not have synced its name, and an empty `tail-` file would look damaged.
+            self.directory.sync().map_err(|error| self.fail(error))?;
+            old.open.upgrade().inspect(|segment| segment.revoke());
         }
         if Some(old.name) != new {
             let name = old.name.to_string();

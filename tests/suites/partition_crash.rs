@@ -319,3 +319,23 @@ fn a_power_cut_takes_no_names_that_a_killed_process_has_left() {
         }
     }
 }
+
+/// A process is killed before it has synced the new name of a complete segment. The next one empties this file to free its space. If a power
+/// cut brought back the old name, the empty file would look damaged.
+#[test]
+fn a_deleted_file_does_not_come_back_with_its_old_name() -> Result<()> {
+    let open = |disk: &SimDisk| open_with(disk, 1 << 40);
+    for kill_after in 0..30 {
+        let disk = SimDisk::new(kill_after);
+        let log = open(&disk)?;
+        (0..2).try_for_each(|_| log.append([Record::new(&[7; 5000])]).wait().map(drop))?;
+        disk.stop_after(kill_after);
+        let _ = log.maintain();
+        let disk = disk.after_kill();
+        open(&disk)?.delete_records(1)?;
+        for _ in 0..50 {
+            assert_eq!(open(&disk.after_power_cut())?.log_end_offset(), 2);
+        }
+    }
+    Ok(())
+}
