@@ -70,8 +70,9 @@ fn look_for(bug: &Bug<'_>, copy: &Path, target: &Path) -> Result<(), String> {
     let started = Instant::now();
     let result = if built.status.success() {
         let output = cargo("120", &["--", bug.tests, "--nocapture"]);
-        // With the bug, another thread of the test may go round for ever.
-        let has_failed = String::from_utf8_lossy(&output.stderr).contains(": failed after ");
+        // With the bug, another thread or another test may go on until the time is over.
+        let has_failed = String::from_utf8_lossy(&output.stderr).contains(": failed after ")
+            || String::from_utf8_lossy(&output.stdout).contains("FAILED");
         match output.status.code() {
             // So cargo says that a test has failed.
             Some(101) => Ok(()),
