@@ -49,9 +49,12 @@ const PROMISES: [(&str, Promise); 20] = [
 fn the_background_thread_syncs_before_appends_have_to() {
     let options = Partition::options().clock(Clock::manual(Timestamp::from_millis(0))).unsynced_bytes_max(1 << 20);
     let log = options.durability(Durability::Written).open_in(SimDisk::new(1).root()).unwrap();
+    // The first segment is synced at once.
+    log.append([Record::new("first")]).wait().unwrap();
+    std::thread::sleep(Duration::from_millis(50));
     (0..600).for_each(|_| drop(log.append([Record::new(&[0; 1000])])));
     let started = Instant::now();
-    while log.durable_offset() == 0 {
+    while log.durable_offset() <= 1 {
         assert!(started.elapsed() < Duration::from_secs(20), "more than half of the limit waits for a sync");
         std::thread::sleep(Duration::from_millis(1));
     }
