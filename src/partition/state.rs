@@ -176,10 +176,17 @@ impl StateFile {
 
     /// Removes the place from the marks, because the log ends before it now. The time stays, so that the log does not become younger.
     pub(crate) fn remove_marks(&mut self) -> Result<()> {
-        // If there is no mark, there may be no space for one.
-        let Some(synced) = &mut self.synced else { return Ok(()) };
-        synced.mark = Mark::default();
-        let (file, block) = (self.directory.open(NAME)?, block(MARK_MAGIC, synced.numbers()));
+        let file = self.directory.open(NAME)?;
+        let block = match &mut self.synced {
+            Some(synced) => {
+                synced.mark = Mark::default();
+                block(MARK_MAGIC, synced.numbers())
+            }
+            // A killed process may have torn a mark in the page cache, while the disk still has it.
+            None if file.len()? >= FILE_LEN => vec![0; BLOCK_USED],
+            // There never was a mark, and there may be no space for one.
+            None => return Ok(()),
+        };
         file.write_at(&block, 2 * BLOCK_LEN)?;
         file.write_at(&block, 3 * BLOCK_LEN)?;
         file.sync()

@@ -339,3 +339,22 @@ fn a_deleted_file_does_not_come_back_with_its_old_name() -> Result<()> {
     }
     Ok(())
 }
+
+/// A process is killed while it removes the mark of a truncated log. The page cache has a torn mark then, and the disk still has the old one.
+#[test]
+fn the_mark_of_truncated_records_does_not_come_back() -> Result<()> {
+    for (seed, kill_after) in (0..20).flat_map(|seed| (0..14).map(move |kill_after| (seed, kill_after))) {
+        let disk = SimDisk::new(seed);
+        let log = open(&disk)?;
+        log.append([Record::new("a")]).wait()?;
+        disk.stop_after(kill_after);
+        let _ = log.truncate(0);
+        for stop_after in 0..12 {
+            let disk = disk.after_kill();
+            disk.stop_after(stop_after);
+            let _ = open(&disk);
+            (0..4).try_for_each(|_| open(&disk.after_power_cut()).map(drop))?;
+        }
+    }
+    Ok(())
+}
