@@ -1,11 +1,16 @@
-//! Opens a log whose files were changed in any way. It opens or it returns an error. What it holds is the same each time, and it goes on.
+//! Opens a log whose files were changed in any way. It opens or it returns an error. It holds only what was appended, the same each time,
+//! and it goes on.
 #![no_main]
 
 use annals::disk::SimDisk;
 use annals::{Clock, ErrorKind, Maintenance, Partition, Record, Result, Timestamp};
 use annals_fuzz as _;
+use crc_fast::crc32_iscsi as checksum;
 use libfuzzer_sys::fuzz_target;
 use std::sync::OnceLock;
+
+/// After more edits, hardly anything is left that could be opened.
+const EDITS_MAX: usize = 16;
 
 fn open(disk: &SimDisk) -> Result<Partition> {
     let options =
@@ -13,43 +18,54 @@ fn open(disk: &SimDisk) -> Result<Partition> {
     options.maintenance(Maintenance::Manual).open_in(disk.root())
 }
 
-/// A log with complete segments and others, after a truncation.
-fn sample() -> SimDisk {
+/// A log with complete segments and others, after a truncation, and its records.
+fn sample() -> (SimDisk, Vec<(u64, u32)>) {
     let disk = SimDisk::new(1);
     let log = open(&disk).unwrap();
-    for number in 0..60_u8 {
-        log.append([Record::new(&[number; 200]), Record::new(&[number]).key("key")]).wait().unwrap();
+    for number in 0..20_u8 {
+        log.append([Record::new(&[number; 600]), Record::new(&[number]).key("key")]).wait().unwrap();
     }
-    log.truncate(110).unwrap();
+    log.truncate(36).unwrap();
     log.append([Record::new("last")]).wait().unwrap();
-    disk
+    (disk, read(&log).0)
 }
 
 /// Carries out edits of 12 bytes: the file, the kind, a position, and 8 new bytes.
 fn damage(disk: &SimDisk, edits: &[u8]) -> Result<()> {
     let disk = disk.root();
-    for edit in edits.chunks_exact(12) {
-        let names = disk.names()?;
+    let mut names = disk.names()?;
+    for edit in edits.chunks_exact(12).take(EDITS_MAX) {
         let Some(name) = names.get(usize::from(edit[0]) % names.len().max(1)) else { return Ok(()) };
         let file = disk.open(name)?;
-        let position = u64::from(u16::from_le_bytes([edit[2], edit[3]]));
+        // Most edits shall hit what is there.
+        let position = u64::from(u16::from_le_bytes([edit[2], edit[3]])) % (file.len()? + 256);
         match edit[1] {
             0 => disk.remove(name)?,
             1 => disk.rename(name, &names[usize::from(edit[2]) % names.len()])?,
             2 => disk.rename(name, &format!("tail-{}", edit[2]))?,
             3 => file.truncate(position)?,
+            4..32 => {
+                // A write has gone to the wrong place. So there are good batches, headers and footers where they do not belong.
+                let other = disk.open(&names[usize::from(edit[4]) % names.len()])?;
+                let mut bytes = vec![0; usize::from(edit[5]) * 8];
+                let len = other.read_at(&mut bytes, u64::from(u16::from_le_bytes([edit[6], edit[7]])) % (other.len()? + 1))?;
+                file.write_at(&bytes[..len], position)?;
+            }
             _ => file.write_at(&edit[4..], position)?,
+        }
+        if edit[1] < 3 {
+            names = disk.names()?;
         }
     }
     Ok(())
 }
 
-/// All records by offset, up to the first damaged one, and whether there was one.
-fn read(log: &Partition) -> (Vec<(u64, Vec<u8>)>, bool) {
+/// All records by offset, up to the first damaged one, and whether there was one. A value is given by its checksum.
+fn read(log: &Partition) -> (Vec<(u64, u32)>, bool) {
     let mut found = Vec::new();
     let mut read = || {
         for records in log.read(log.log_start_offset()) {
-            found.extend(records?.iter().map(|record| (record.offset(), record.value().to_vec())));
+            found.extend(records?.iter().map(|record| (record.offset(), checksum(record.value()))));
         }
         Ok(())
     };
@@ -61,15 +77,16 @@ fn read(log: &Partition) -> (Vec<(u64, Vec<u8>)>, bool) {
 }
 
 fuzz_target!(|edits: &[u8]| {
-    static SAMPLE: OnceLock<SimDisk> = OnceLock::new();
-    let disk = SAMPLE.get_or_init(sample).after_kill();
+    static SAMPLE: OnceLock<(SimDisk, Vec<(u64, u32)>)> = OnceLock::new();
+    let (disk, appended) = SAMPLE.get_or_init(sample);
+    let disk = disk.after_kill();
     damage(&disk, edits).unwrap();
     let log = match open(&disk) {
         Ok(log) => log,
         Err(error) => return assert!(matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Unsupported), "{error:?}"),
     };
     let (found, is_damaged) = read(&log);
-    assert!(found.windows(2).all(|pair| pair[0].0 < pair[1].0), "offsets go back");
+    assert!(appended.starts_with(&found), "a record is wrong, or is missing before another one");
     let end = log.log_end_offset();
     assert!(found.iter().all(|(offset, _)| (log.log_start_offset()..end).contains(offset)));
     let added = match log.append([Record::new("new")]).wait() {
@@ -82,7 +99,7 @@ fuzz_target!(|edits: &[u8]| {
     let log = open(&disk).unwrap();
     let (mut again, is_damaged_again) = read(&log);
     if !is_damaged {
-        assert_eq!(again.pop(), Some((end, b"new".to_vec())));
+        assert_eq!(again.pop(), Some((end, checksum(b"new"))));
     }
     assert!(again == found && is_damaged == is_damaged_again, "it has changed");
 });

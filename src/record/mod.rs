@@ -3,6 +3,7 @@
 mod batch;
 mod decode;
 #[cfg(any(test, fuzzing))]
+#[cfg_attr(fuzzing, allow(dead_code, reason = "the fuzzer has its own copy of this module"))]
 pub(crate) mod naive;
 #[cfg(test)]
 mod tests;
