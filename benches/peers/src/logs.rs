@@ -429,13 +429,13 @@ impl<const HEADER_LEN: usize> Log for MappedFile<HEADER_LEN> {
 }
 
 /// The limit for one thread that waits for the disk: a write and a sync of 4 KiB for each durable append, and otherwise of 1 MiB.
-pub struct SyncedFile {
+pub struct SyncedFile<const HEADER_LEN: usize> {
     file: File,
     buffer: Vec<u8>,
     end: u64,
 }
 
-impl Log for SyncedFile {
+impl<const HEADER_LEN: usize> Log for SyncedFile<HEADER_LEN> {
     fn open(directory: &Path, bytes: u64, durable: bool) -> Result<Self> {
         let file = create(directory)?;
         if durable {
@@ -448,7 +448,7 @@ impl Log for SyncedFile {
 
     fn append(&mut self, records: Chunks<'_, u8>) -> Result<()> {
         for record in records {
-            add(&mut self.buffer, record);
+            add::<HEADER_LEN>(&mut self.buffer, record);
             if self.buffer.len() >= 1 << 20 {
                 self.sync()?;
             }
@@ -457,7 +457,7 @@ impl Log for SyncedFile {
     }
 
     fn sync(&mut self) -> Result<()> {
-        self.buffer.resize(padded(self.buffer.len() as u64) as usize, 0);
+        self.buffer.resize(padded::<HEADER_LEN>(self.buffer.len() as u64) as usize, 0);
         self.file.write_all_at(&self.buffer, self.end)?;
         self.end += self.buffer.len() as u64;
         self.buffer.clear();
@@ -465,14 +465,14 @@ impl Log for SyncedFile {
     }
 
     fn read(&mut self, visit: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
-        parse::<PLAIN>(&self.file, self.end, visit)
+        parse::<HEADER_LEN>(&self.file, self.end, visit)
     }
 }
 
 /// The limit for threads that wait for the disk: one of them writes and syncs for all that wait at this moment.
 #[derive(Clone)]
 pub struct SharedFile {
-    file: Arc<Mutex<SyncedFile>>,
+    file: Arc<Mutex<SyncedFile<PLAIN>>>,
     waiting: Arc<Mutex<Waiting>>,
     synced: Arc<Condvar>,
 }
@@ -497,7 +497,7 @@ impl Log for SharedFile {
 
     fn append_durable(&mut self, records: Chunks<'_, u8>) -> Result<()> {
         let mut waiting = self.waiting.lock();
-        records.for_each(|record| add(&mut waiting.buffer, record));
+        records.for_each(|record| add::<PLAIN>(&mut waiting.buffer, record));
         waiting.begun += 1;
         let number = waiting.begun;
         while waiting.durable < number {
@@ -548,10 +548,10 @@ fn put<const HEADER_LEN: usize>(to: &mut [u8], record: &[u8]) {
     to[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
-fn add(buffer: &mut Vec<u8>, record: &[u8]) {
+fn add<const HEADER_LEN: usize>(buffer: &mut Vec<u8>, record: &[u8]) {
     let start = buffer.len();
-    buffer.resize(start + PLAIN + record.len(), 0);
-    put::<PLAIN>(&mut buffer[start..], record);
+    buffer.resize(start + HEADER_LEN + record.len(), 0);
+    put::<HEADER_LEN>(&mut buffer[start..], record);
 }
 
 /// Reads and checks the records of a file. Where a length is 0, the next record begins behind a multiple of 4 KiB.
@@ -567,7 +567,7 @@ fn parse<const HEADER_LEN: usize>(file: &File, end: u64, mut visit: impl FnMut(&
         {
             let record_len = u32::from_le_bytes(header[..4].try_into()?) as usize;
             if record_len == 0 {
-                position = padded(position);
+                position = padded::<HEADER_LEN>(position);
                 continue;
             }
             // What is cut off at the end of the buffer is read again.
@@ -585,6 +585,6 @@ fn parse<const HEADER_LEN: usize>(file: &File, end: u64, mut visit: impl FnMut(&
 }
 
 /// The end of a write to [`SyncedFile`], with a header of zeros behind its last record.
-fn padded(end: u64) -> u64 {
-    (end + PLAIN as u64).next_multiple_of(4096)
+fn padded<const HEADER_LEN: usize>(end: u64) -> u64 {
+    (end + HEADER_LEN as u64).next_multiple_of(4096)
 }

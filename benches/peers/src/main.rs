@@ -1,7 +1,7 @@
 //! Runs annals beside other logs for Rust, and beside simple loops, which show what the machine can do.
 //!
 //! ```text
-//! cargo run --release -- run DIRECTORY         measures everything, in half an hour, and prints the table. Writes `figures.txt`, and the
+//! cargo run --release -- run DIRECTORY         measures everything, in 20 minutes, and prints the table. Writes `figures.txt`, and the
 //!                                              table and the chart into the README and `docs/`
 //! cargo run --release -- run DIRECTORY durable measures only the rows with this word. All other figures stay
 //! cargo run --release -- run DIRECTORY short   only measures and prints, with little data, in less than a minute: to see that it works
@@ -9,7 +9,7 @@
 //! ```
 //!
 //! All logs do the same work, in turns: each round measures each log once, in a process and a directory of its own. A figure is the
-//! median of 15 rounds, or of fewer, even one, if the log is slow. Everything that was appended is read back and checked.
+//! median of 15 rounds, or of fewer, even one, if the log is slow or far behind. Everything that was appended is read back and checked.
 
 mod logs;
 mod report;
@@ -23,12 +23,14 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fs};
-use work::{ROWS, Row};
+use work::{ROWS, Row, is_peer};
 
 /// The speed of a virtual machine changes by a third from one second to the next. So the median needs many rounds.
 const ROUNDS: usize = 15;
 /// A log that has taken this time for a row is left out of its further rounds.
 const PATIENCE: Duration = Duration::from_secs(15);
+/// If another log is so many times as fast in the first round, a log cannot be the best one, and is left out as well.
+const FAR_BEHIND: f64 = 3.0;
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = env::args().skip(1).collect();
@@ -66,6 +68,13 @@ fn run(directory: &Path, rounds: usize, divisor: u64, word: &str) -> Result<()> 
                 eprintln!("{round} of {rounds}: {name}, {log}: {results:.1?}");
                 for (figure, result) in row.figures.iter().zip(results) {
                     figures.entry((figure.name.to_owned(), log.to_string())).or_default().push(result);
+                }
+            }
+            let figure = &row.figures[0];
+            let first = |log: &str| figures[&(figure.name.to_owned(), log.to_owned())][0];
+            for (log, time) in row.logs.iter().zip(&mut times).filter(|(log, _)| is_peer(log)) {
+                if row.logs.iter().any(|other| is_peer(other) && figure.ratio(first(other), first(log)) > FAR_BEHIND) {
+                    *time = PATIENCE;
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! The figures: as a file, as a table and as a drawing.
 
 use crate::logs::Result;
-use crate::work::{Figure, ROWS};
+use crate::work::{Figure, ROWS, is_peer};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::fs;
@@ -76,14 +76,11 @@ struct Comparison<'a> {
 fn compare(figures: &Figures) -> impl Iterator<Item = Comparison<'_>> {
     let of = |figure: &Figure, log: &str| figures.get(&(figure.name.to_owned(), log.to_owned())).copied();
     ROWS.iter().flat_map(|row| row.figures.iter().map(move |figure| (row, figure))).filter_map(move |(row, figure)| {
-        // Of a time, less is better.
-        let is_time = ["us", "ms"].contains(&figure.unit);
-        let ratio = |annals: f64, other: f64| if is_time { other / annals } else { annals / other };
         let annals = of(figure, "annals").or_else(|| of(figure, "annals-producer"))?;
-        let others = row.logs.iter().filter(|log| !log.starts_with("annals") && !log.starts_with("limit"));
-        let others = others.filter_map(|log| of(figure, log).map(|value| (*log, value, ratio(annals, value))));
+        let others = row.logs.iter().filter(|log| is_peer(log));
+        let others = others.filter_map(|log| of(figure, log).map(|value| (*log, value, figure.ratio(annals, value))));
         let best = others.min_by(|(_, _, a), (_, _, b)| a.total_cmp(b));
-        let limit = of(figure, "limit").map(|limit| (limit, ratio(annals, limit)));
+        let limit = of(figure, "limit").map(|limit| (limit, figure.ratio(annals, limit)));
         Some(Comparison { figure, annals, limit, best })
     })
 }

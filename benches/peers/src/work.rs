@@ -20,6 +20,19 @@ pub struct Figure {
     pub unit: &'static str,
 }
 
+impl Figure {
+    /// How many times as fast `one` is as `other`.
+    pub fn ratio(&self, one: f64, other: f64) -> f64 {
+        // Of a time, less is better.
+        if ["us", "ms"].contains(&self.unit) { other / one } else { one / other }
+    }
+}
+
+/// Whether this is the name of another log than annals, and not of a simple loop.
+pub fn is_peer(log: &str) -> bool {
+    !log.starts_with("annals") && !log.starts_with("limit")
+}
+
 pub enum Work {
     /// Appends that do not wait for the disk.
     Append {
@@ -28,7 +41,9 @@ pub enum Work {
         threads: usize,
     },
     /// Appends until all is on the disk.
-    Flood,
+    Flood {
+        value: usize,
+    },
     /// Threads that wait for the disk after each record.
     Durable {
         threads: usize,
@@ -67,14 +82,19 @@ const RECOVERED: &[&str] = &["annals", "khata-rs", "seglog", "walrus-rust", "raf
 
 const VERIFIED_SINGLY: &[&str] = &["annals", "seglog", "commitlog", "raft-engine", "limit", "limit-batches"];
 
+/// The values of so many records of 100 bytes as fill files of this size in annals.
+const fn filling(file_bytes: u64) -> u64 {
+    file_bytes / (BATCH as u64 + 100) * 100
+}
+
 const fn one(name: &'static str, unit: &'static str) -> Figure {
     Figure { name, unit }
 }
 
-pub const ROWS: [Row; 15] = [
+pub const ROWS: [Row; 16] = [
     Row {
         work: Work::Append { value: 100, batch: 1, threads: 1 },
-        bytes: 200 * MIB,
+        bytes: filling(512 * MIB),
         logs: WRITTEN_SINGLY,
         figures: &[one("append 100 B", "M/s")],
     },
@@ -154,9 +174,21 @@ pub const ROWS: [Row; 15] = [
         work: Work::Append { value: 1024, batch: 1, threads: 1 },
         bytes: 512 * MIB,
         logs: WRITTEN_SINGLY,
-        figures: &[one("512 MiB in a row", "MB/s")],
+        figures: &[one("append 1 KiB, 512 MiB of them", "MB/s")],
     },
-    Row { work: Work::Flood, bytes: 4096 * MIB, logs: SYNCED, figures: &[one("4 GiB to the disk", "MB/s")] },
+    Row {
+        work: Work::Flood { value: 1024 },
+        bytes: 4096 * MIB,
+        logs: SYNCED,
+        figures: &[one("4 GiB to the disk, 1 KiB each", "MB/s")],
+    },
+    Row {
+        work: Work::Flood { value: 100 },
+        bytes: filling(4096 * MIB),
+        // The other logs would take minutes.
+        logs: &["annals", "khata-rs", "seglog", "limit", "limit-batches"],
+        figures: &[one("4 GiB to the disk, 100 B each", "M/s")],
+    },
 ];
 
 /// Measures one log. Returns the figures of the row.
@@ -170,7 +202,8 @@ pub fn measure(row: &Row, log: &str, directory: &Path, divisor: u64) -> Result<V
         ("commitlog", _) => row.measure::<CommitLog>(directory, divisor),
         ("raft-engine", _) => row.measure::<RaftEngine>(directory, divisor),
         ("limit", Work::Durable { threads: 2.. }) => row.measure::<SharedFile>(directory, divisor),
-        ("limit", Work::Durable { .. } | Work::Flood) => row.measure::<SyncedFile>(directory, divisor),
+        ("limit", Work::Durable { .. } | Work::Flood { .. }) => row.measure::<SyncedFile<PLAIN>>(directory, divisor),
+        ("limit-batches", Work::Flood { .. }) => row.measure::<SyncedFile<BATCH>>(directory, divisor),
         ("limit", _) => row.measure::<MappedFile<PLAIN>>(directory, divisor),
         ("limit-batches", _) => row.measure::<MappedFile<BATCH>>(directory, divisor),
         _ => Err(format!("there is no log {log}").into()),
@@ -210,13 +243,13 @@ impl Row {
                 check(&mut log, value, count * (batch * threads) as u64)?;
                 Ok(vec![rate])
             }
-            Work::Flood => {
-                let (mut records, count) = (Records::new(1024, 1, 0), bytes / 1024);
+            Work::Flood { value } => {
+                let (mut records, count) = (Records::new(value, 1, 0), bytes / value as u64);
                 let started = Instant::now();
                 (0..count).try_for_each(|_| log.append(records.next()))?;
                 log.sync()?;
-                let rate = self.rate(started, count, 1024);
-                check(&mut log, 1024, count)?;
+                let rate = self.rate(started, count, value);
+                check(&mut log, value, count)?;
                 Ok(vec![rate])
             }
             Work::Durable { threads } => {
