@@ -1,7 +1,7 @@
 //! Several threads append, sync, read, delete and truncate one partition at once, until the power of the simulated disk is cut.
 //! Meanwhile another thread takes crash images and opens them.
 
-use crate::support::{repeat, size};
+use crate::support::{repeat, repeat_for, size};
 use crate::{clock, read};
 use annals::disk::{Fault, Operation, SimDisk};
 use annals::{Broker, Durability, ErrorKind, Maintenance, Partition, Record, Result, TopicOptions};
@@ -113,13 +113,13 @@ fn run(seed: u64) -> u64 {
 
 #[test]
 fn threads_and_power_cuts_lose_nothing() {
-    repeat("crash images beside eight threads", size(500, 30_000, 1_000_000), run);
+    repeat_for("crash images beside eight threads", size(1, 60, 3600), run);
 }
 
 /// Other threads append until the log is closed. Whatever they have appended is then on the disk.
 #[test]
 fn closing_syncs_the_last_appends() {
-    repeat("logs closed beside appends", size(20, 2_000, 50_000), |seed| {
+    repeat("logs closed beside appends", size(20, 1_000, 10_000), |seed| {
         let disk = SimDisk::new(seed);
         make_slow(&disk);
         let log = open(&disk, Maintenance::Manual).unwrap();

@@ -31,17 +31,27 @@ pub fn size(quick: u64, ci: u64, full: u64) -> u64 {
 ///
 /// `what` says what is counted, for example "crash images of a partition".
 pub fn repeat(what: &str, goal: u64, run: impl Fn(u64) -> u64 + Sync) {
+    repeat_until(what, &goal.to_string(), |done, _| done >= goal, run);
+}
+
+/// The same for a suite whose size is a time.
+pub fn repeat_for(what: &str, seconds: u64, run: impl Fn(u64) -> u64 + Sync) {
+    repeat_until(what, &format!("{seconds}s"), |_, time| time.as_secs() >= seconds, run);
+}
+
+fn repeat_until(what: &str, goal: &str, is_reached: impl Fn(u64, Duration) -> bool + Sync, run: impl Fn(u64) -> u64 + Sync) {
     if let Some(seed) = number("ANNALS_SEED") {
         println!("figure: {what}: {} with seed {seed} alone", run(seed));
         return;
     }
     // Each run at full size tries new seeds.
     let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
-    let next_seed = AtomicU64::new(size(0, 0, now << 24));
+    let first_seed = size(0, 0, now << 24);
+    let next_seed = AtomicU64::new(first_seed);
     let seconds = time_limit();
     let (started, done, has_failed) = (Instant::now(), AtomicU64::new(0), AtomicBool::new(false));
     let work = || {
-        while done.load(Relaxed) < goal && started.elapsed() < seconds && !has_failed.load(Relaxed) {
+        while !is_reached(done.load(Relaxed), started.elapsed()) && started.elapsed() < seconds && !has_failed.load(Relaxed) {
             let seed = next_seed.fetch_add(1, Relaxed);
             match catch_unwind(AssertUnwindSafe(|| run(seed))) {
                 Ok(count) => drop(done.fetch_add(count, Relaxed)),
@@ -63,7 +73,8 @@ pub fn repeat(what: &str, goal: u64, run: impl Fn(u64) -> u64 + Sync) {
         }
     });
     assert!(!has_failed.into_inner(), "{what}: see above");
-    println!("figure: {what}: {} of {goal} in {:.0?}", done.into_inner(), started.elapsed());
+    let (done, seeds) = (done.into_inner(), next_seed.into_inner() - first_seed);
+    println!("figure: {what}: {done} in {:.0?}, from {seeds} seeds. The goal is {goal}", started.elapsed());
 }
 
 /// No suite shall run longer than this.
