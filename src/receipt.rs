@@ -52,7 +52,7 @@ impl Stored {
     #[doc = example!(broker)]
     /// let orders = broker.create_topic("orders", TopicOptions::new().partitions(10))?;
     /// let stored = broker.producer().build()?.send(&orders, Record::new("42").key("alice"))?.wait()?;
-    /// assert_eq!(stored.partition(), orders.partition_for_key(b"alice"));
+    /// assert_eq!(stored.partition(), orders.partition_for_key("alice"));
     #[doc = example!(end)]
     pub fn partition(&self) -> u32 {
         self.partition

@@ -234,7 +234,7 @@ fn millis(duration: Duration) -> u64 {
 ///
 /// let broker = BrokerOptions::new().open_in_memory()?;
 /// let orders = broker.create_topic("orders", TopicOptions::new().partitions(3))?;
-/// let partition = orders.partition(orders.partition_for_key(b"alice"))?;
+/// let partition = orders.partition(orders.partition_for_key("alice"))?;
 /// partition.append([Record::new("42").key("alice")]).wait()?;
 /// # Ok::<(), annals::Error>(())
 /// ```
@@ -369,10 +369,10 @@ impl Topic {
     #[doc = example!(broker)]
     /// let orders = broker.create_topic("orders", TopicOptions::new().partitions(8))?;
     /// let stored = broker.producer().build()?.send(&orders, Record::new("42").key("alice"))?.wait()?;
-    /// assert_eq!(orders.partition_for_key(b"alice"), stored.partition());
+    /// assert_eq!(orders.partition_for_key("alice"), stored.partition());
     #[doc = example!(end)]
-    pub fn partition_for_key(&self, key: &[u8]) -> u32 {
-        murmur2_partition(key, self.partition_count())
+    pub fn partition_for_key(&self, key: &(impl AsRef<[u8]> + ?Sized)) -> u32 {
+        murmur2_partition(key.as_ref(), self.partition_count())
     }
 
     /// Opens a partition.

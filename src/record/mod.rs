@@ -419,7 +419,7 @@ impl<'a> RecordRef<'a> {
     /// The number of the partition.
     ///
     #[doc = example!(record)]
-    /// assert_eq!(record.partition(), orders.partition_for_key(b"alice"));
+    /// assert_eq!(record.partition(), orders.partition_for_key("alice"));
     #[doc = example!(end)]
     pub fn partition(&self) -> u32 {
         self.batches.partition.partition
