@@ -11,7 +11,7 @@ use crate::partition::Partition;
 use crate::receipt::{Appended, Durability, Pending, Receipt, Stored};
 use crate::record::{Batch, Record};
 use crate::schedule::{Maintenance, Work};
-use crate::topic::{Topic, murmur2_partition};
+use crate::topic::Topic;
 use crate::wait::{Watermark, sleep_until};
 use crate::{Error, ErrorKind, Result};
 use fastrand::Rng;
@@ -225,7 +225,7 @@ impl Partitioner {
     fn partition_of(&self, topic: &Topic, record: &Record<'_>) -> Option<u32> {
         match (self, record.key) {
             (Self::Custom(rule), _) => rule(topic, record),
-            (Self::Murmur2, Some(key)) => Some(murmur2_partition(key, topic.partition_count())),
+            (Self::Murmur2, Some(key)) => Some(topic.partition_for_key(key)),
             (Self::Crc32, Some(key)) if !key.is_empty() => Some(crc32fast::hash(key) % topic.partition_count()),
             _ => None,
         }

@@ -371,8 +371,9 @@ impl Topic {
     /// let stored = broker.producer().build()?.send(&orders, Record::new("42").key("alice"))?.wait()?;
     /// assert_eq!(orders.partition_for_key("alice"), stored.partition());
     #[doc = example!(end)]
+    #[inline]
     pub fn partition_for_key(&self, key: &(impl AsRef<[u8]> + ?Sized)) -> u32 {
-        murmur2_partition(key.as_ref(), self.partition_count())
+        (murmur2(key.as_ref()) & 0x7fff_ffff) % self.partition_count()
     }
 
     /// Opens a partition.
@@ -639,23 +640,16 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
     Err(Error::new(ErrorKind::InvalidInput, message))
 }
 
-/// The partition that Kafka's clients choose for a key.
-#[inline]
-pub(crate) fn murmur2_partition(key: &[u8], partition_count: u32) -> u32 {
-    (murmur2(key) & 0x7fff_ffff) % partition_count
-}
-
 /// The hash function MurmurHash2 with Kafka's seed.
 #[inline]
 fn murmur2(key: &[u8]) -> u32 {
     const FACTOR: u32 = 0x5bd1_e995;
     let mut hash = 0x9747_b28c ^ key.len() as u32;
-    let mut words = key.chunks_exact(4);
-    for word in &mut words {
-        let word = u32::from_le_bytes(word.try_into().expect("4 bytes")).wrapping_mul(FACTOR);
+    let (words, rest) = key.as_chunks();
+    for word in words {
+        let word = u32::from_le_bytes(*word).wrapping_mul(FACTOR);
         hash = hash.wrapping_mul(FACTOR) ^ (word ^ word >> 24).wrapping_mul(FACTOR);
     }
-    let rest = words.remainder();
     if !rest.is_empty() {
         let word = rest.iter().rev().fold(0, |word, &byte| word << 8 | u32::from(byte));
         hash = (hash ^ word).wrapping_mul(FACTOR);
@@ -678,7 +672,6 @@ mod tests {
         assert_eq!(["a-little-bit-long-string", "a-little-bit-longer-string"].map(hash), [-985981536, -1486304829]);
         assert_eq!(["k", "user-42", "clé"].map(hash), [-1567496736, 1459644460, 1419575574]);
         assert_eq!(hash("lkjh234lh9fiuh90y23oiuhsafujhadof229phr9h19h89h8"), -58897971);
-        assert_eq!(murmur2_partition(b"foobar", 10), 6);
     }
 
     #[cfg(feature = "cluster-simulation")]
