@@ -275,7 +275,7 @@ impl BrokerOptions {
             closed: Watermark::default(),
         };
         let broker = Broker { inner: Arc::new(inner) };
-        if broker.inner.shared.limits_space() && broker.inner.shared.lock.is_some() {
+        if broker.inner.shared.limits_space() && !broker.is_read_only() {
             // The limit counts what all partitions have, and may delete the oldest records of any.
             for name in broker.topics()? {
                 // Whoever uses a damaged topic or partition gets the error.
@@ -461,7 +461,7 @@ impl Broker {
             carry_out(&**replication, Change::CreateTopic { name: name.into(), settings: options.to_text(id) })?;
             return self.topic(name);
         }
-        let topic = self.inner.create_topic(name, id, options, Self::TOPICS_MAX)?;
+        let topic = self.create_here(name, id, options, Self::TOPICS_MAX)?;
         self.update_groups();
         Ok(topic)
     }
@@ -503,8 +503,8 @@ impl Broker {
     /// - `Closed`: the broker was closed.
     pub fn topic(&self, name: &str) -> Result<Topic> {
         refuse_own(name)?;
-        let mut topics = self.inner.topics_for(name)?;
-        self.inner.find_locked(name, &mut topics)?.ok_or_else(|| no_topic(name))
+        let mut topics = self.lock_topics_for(name)?;
+        self.find_locked(name, &mut topics)?.ok_or_else(|| no_topic(name))
     }
 
     /// The names of all topics in sorted order, including damaged topics.
@@ -518,13 +518,12 @@ impl Broker {
     /// # Errors
     /// `Io` if the directory cannot be read, `Closed` if the broker was closed.
     pub fn topics(&self) -> Result<Vec<String>> {
-        let inner = &*self.inner;
-        let mut names = inner.shared.with_files(|| inner.directory.names())?;
+        let mut names = self.inner.shared.with_files(|| self.inner.directory.names())?;
         names.retain(|name| refuse_own(name).is_ok());
         names.sort_unstable();
-        let mut topics = inner.topics()?;
+        let mut topics = self.lock_topics()?;
         // Other files and directories are no topics.
-        names.retain(|name| !matches!(inner.find_locked(name, &mut topics), Ok(None)));
+        names.retain(|name| !matches!(self.find_locked(name, &mut topics), Ok(None)));
         if self.is_read_only() {
             // Another process may have deleted some. Their files would stay open here.
             topics.retain(|name, _| **name == *OFFSETS_TOPIC || names.binary_search_by(|other| (**other).cmp(name)).is_ok());
@@ -595,14 +594,13 @@ impl Broker {
 
     /// Deletes a topic, but not what groups have committed for it. Returns its id.
     fn remove_topic(&self, name: &str) -> Result<u128> {
-        let inner = &*self.inner;
-        inner.shared.check_writable()?;
-        let mut topics = inner.topics_for(name)?;
-        let topic = inner.find_locked(name, &mut topics)?.ok_or_else(|| no_topic(name))?;
-        let reservation = inner.reserve(name, topics);
+        self.inner.shared.check_writable()?;
+        let mut topics = self.lock_topics_for(name)?;
+        let topic = self.find_locked(name, &mut topics)?.ok_or_else(|| no_topic(name))?;
+        let reservation = self.reserve(name, topics);
         // The members of groups hear of it before they could get errors.
         self.update_groups();
-        let deleted = topic.delete(&*inner.directory);
+        let deleted = topic.delete(&*self.inner.directory);
         drop(reservation);
         // After an error, the topic may still exist, and the members go on.
         deleted.inspect_err(|_| self.update_groups())?;
@@ -620,7 +618,7 @@ impl Broker {
     /// As for [`Broker::topics`].
     pub fn stats(&self) -> Result<BrokerStats> {
         let topic_count = self.topics()?.len();
-        let topics: Vec<_> = self.inner.topics()?.values().flatten().cloned().collect();
+        let topics: Vec<_> = self.lock_topics()?.values().flatten().cloned().collect();
         let stats = |topic: &Topic, (number, partition): (u32, Partition)| ((topic, number).into(), partition.stats());
         let partitions = topics.iter().flat_map(|topic| topic.open_partitions().into_iter().map(|open| stats(topic, open)));
         Ok(BrokerStats { topic_count, partitions: partitions.collect() })
@@ -665,7 +663,7 @@ impl Broker {
             return Ok(());
         }
         // In a forked child, nobody would release the locks.
-        inner.check()?;
+        self.check()?;
         let mut left = Ok(());
         if let Some(replication) = inner.shared.replication.get() {
             // What lingers needs the other brokers. With a closed timer, its time is over.
@@ -695,6 +693,63 @@ impl Broker {
         let result = others.iter().chain(&offsets).map(Topic::close).fold(left, Result::and);
         inner.shared.lock.iter().for_each(Lock::release);
         result
+    }
+
+    /// Locks what is known of the topics.
+    fn lock_topics(&self) -> Result<MutexGuard<'_, Topics>> {
+        // First, because in a forked child nobody would release the lock.
+        self.check()?;
+        let topics = self.inner.topics.lock();
+        self.check()?;
+        Ok(topics)
+    }
+
+    /// Locks what is known of the topics, when no other thread creates or deletes the one of this name.
+    fn lock_topics_for(&self, name: &str) -> Result<MutexGuard<'_, Topics>> {
+        let mut topics = self.lock_topics()?;
+        self.inner.released.wait_while(&mut topics, |topics| matches!(topics.get(name), Some(None)));
+        self.check()?;
+        Ok(topics)
+    }
+
+    fn reserve(&self, name: &str, mut topics: MutexGuard<'_, Topics>) -> Reservation<'_> {
+        let name: Arc<str> = name.into();
+        topics.insert(name.clone(), None);
+        Reservation { inner: &self.inner, name }
+    }
+
+    /// Finds a topic. One that is being created or deleted counts as missing.
+    fn find_locked(&self, name: &str, topics: &mut Topics) -> Result<Option<Topic>> {
+        if let Some(topic) = topics.get(name) {
+            // If this broker only reads, another process may have changed the topic.
+            if !self.is_read_only() || matches!(topic, Some(topic) if topic.refresh(&*self.inner.directory)?) {
+                return Ok(topic.clone());
+            }
+            topics.remove(name);
+        }
+        let name: Arc<str> = name.into();
+        let topic = unless(ErrorKind::NotFound, Topic::open(&*self.inner.directory, &name, &self.inner.shared))?;
+        Ok(topic.and_then(|topic| topics.entry(name).or_insert(Some(topic)).clone()))
+    }
+
+    /// Creates a topic in the directory of this broker. The groups are not told.
+    fn create_here(&self, name: &str, id: u128, options: TopicOptions, topics_max: usize) -> Result<Topic> {
+        self.inner.shared.check_writable()?;
+        let mut topics = self.lock_topics_for(name)?;
+        if self.find_locked(name, &mut topics)?.is_some() {
+            bail!(AlreadyExists, "there is a topic {name}");
+        }
+        let reservation = self.reserve(name, topics);
+        let names = self.inner.shared.with_files(|| self.inner.directory.names())?;
+        if names.iter().any(|other| other == name) && self.inner.directory.open_directory(name).is_err() {
+            bail!(InvalidInput, "{name} is a file, and no topic");
+        }
+        if names.len() >= topics_max {
+            return Err(too_many_topics());
+        }
+        let topic = Topic::create(&*self.inner.directory, &reservation.name, id, options, &self.inner.shared)?;
+        self.inner.topics.lock().insert(reservation.name.clone(), Some(topic.clone()));
+        Ok(topic)
     }
 }
 
@@ -764,13 +819,12 @@ impl Broker {
 
     /// The partition with the committed offsets. It does not exist before somebody has committed, or wants to.
     pub(crate) fn offsets_partition(&self, create: bool) -> Result<Option<Partition>> {
-        let inner = &*self.inner;
-        let mut topic = inner.find_locked(OFFSETS_TOPIC, &mut *inner.topics_for(OFFSETS_TOPIC)?)?;
+        let mut topic = self.find_locked(OFFSETS_TOPIC, &mut *self.lock_topics_for(OFFSETS_TOPIC)?)?;
         if topic.is_none() && create {
             let compaction = Compaction::ByKey(Duration::from_secs(86_400));
             let options = TopicOptions::new().segment_bytes_max(OFFSETS_SEGMENT_BYTES_MAX).compaction(compaction);
-            let id = inner.shared.random.lock().u128(1..);
-            topic = Some(inner.create_topic(OFFSETS_TOPIC, id, options, usize::MAX)?);
+            let id = self.inner.shared.random.lock().u128(1..);
+            topic = Some(self.create_here(OFFSETS_TOPIC, id, options, usize::MAX)?);
         }
         topic.map(|topic| topic.partition(0)).transpose()
     }
@@ -778,9 +832,9 @@ impl Broker {
     /// What a group has to know of a topic. `None`: there is no such topic, or it is damaged.
     pub(crate) fn topic_facts(&self, name: &str) -> Option<TopicFacts> {
         check_name(name).ok()?;
-        let mut topics = self.inner.topics().ok()?;
+        let mut topics = self.lock_topics().ok()?;
         // If it is being created or deleted, the groups are told when that is done.
-        let topic = self.inner.find_locked(name, &mut topics).ok()??;
+        let topic = self.find_locked(name, &mut topics).ok()??;
         Some(TopicFacts { id: topic.id(), partition_count: topic.partition_count() })
     }
 
@@ -795,7 +849,8 @@ impl Broker {
     /// Fails if the broker was closed, or in a forked child.
     #[inline]
     pub(crate) fn check(&self) -> Result<()> {
-        self.inner.check()
+        self.inner.shared.check()?;
+        if self.inner.closed.get() == 0 { Ok(()) } else { Err(closed()) }
     }
 
     /// Whether another process may write, and this one never does.
@@ -887,7 +942,7 @@ impl Broker {
 
     pub(crate) fn create_copy(&self, name: &str, id: u128, options: TopicOptions) -> Result<()> {
         // All brokers have agreed on it.
-        match self.inner.create_topic(name, id, options, usize::MAX) {
+        match self.create_here(name, id, options, usize::MAX) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists && self.topic(name)?.id() == id => {}
             result => drop(result?),
         }
@@ -909,70 +964,6 @@ impl Broker {
     pub(crate) fn delete_copy(&self, name: &str, id: u128) -> Result<()> {
         let topic = unless(ErrorKind::NotFound, self.topic(name))?.filter(|topic| topic.id() == id);
         topic.map_or(Ok(()), |_| self.remove_topic(name).map(drop))
-    }
-}
-
-impl Inner {
-    #[inline]
-    fn check(&self) -> Result<()> {
-        self.shared.check()?;
-        if self.closed.get() == 0 { Ok(()) } else { Err(closed()) }
-    }
-
-    /// Locks what is known of the topics.
-    fn topics(&self) -> Result<MutexGuard<'_, Topics>> {
-        // First, because in a forked child nobody would release the lock.
-        self.check()?;
-        let topics = self.topics.lock();
-        self.check()?;
-        Ok(topics)
-    }
-
-    /// Locks what is known of the topics, when no other thread creates or deletes the one of this name.
-    fn topics_for(&self, name: &str) -> Result<MutexGuard<'_, Topics>> {
-        let mut topics = self.topics()?;
-        self.released.wait_while(&mut topics, |topics| matches!(topics.get(name), Some(None)));
-        self.check()?;
-        Ok(topics)
-    }
-
-    fn reserve(&self, name: &str, mut topics: MutexGuard<'_, Topics>) -> Reservation<'_> {
-        let name: Arc<str> = name.into();
-        topics.insert(name.clone(), None);
-        Reservation { inner: self, name }
-    }
-
-    /// Finds a topic. One that is being created or deleted counts as missing.
-    fn find_locked(&self, name: &str, topics: &mut Topics) -> Result<Option<Topic>> {
-        if let Some(topic) = topics.get(name) {
-            // If this broker only reads, another process may have changed the topic.
-            if self.shared.lock.is_some() || matches!(topic, Some(topic) if topic.refresh(&*self.directory)?) {
-                return Ok(topic.clone());
-            }
-            topics.remove(name);
-        }
-        let name: Arc<str> = name.into();
-        let topic = unless(ErrorKind::NotFound, Topic::open(&*self.directory, &name, &self.shared))?;
-        Ok(topic.and_then(|topic| topics.entry(name).or_insert(Some(topic)).clone()))
-    }
-
-    fn create_topic(&self, name: &str, id: u128, options: TopicOptions, topics_max: usize) -> Result<Topic> {
-        self.shared.check_writable()?;
-        let mut topics = self.topics_for(name)?;
-        if self.find_locked(name, &mut topics)?.is_some() {
-            bail!(AlreadyExists, "there is a topic {name}");
-        }
-        let reservation = self.reserve(name, topics);
-        let names = self.shared.with_files(|| self.directory.names())?;
-        if names.iter().any(|other| other == name) && self.directory.open_directory(name).is_err() {
-            bail!(InvalidInput, "{name} is a file, and no topic");
-        }
-        if names.len() >= topics_max {
-            return Err(too_many_topics());
-        }
-        let topic = Topic::create(&*self.directory, &reservation.name, id, options, &self.shared)?;
-        self.topics.lock().insert(reservation.name.clone(), Some(topic.clone()));
-        Ok(topic)
     }
 }
 
