@@ -3,6 +3,7 @@
 use crate::group::MemberDescription;
 use crate::{Error, ErrorKind, Result, TopicPartition};
 use std::fmt;
+use std::iter::repeat_n;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
@@ -109,27 +110,12 @@ impl Assignor {
         if partitions.is_empty() {
             return Ok(Vec::new());
         }
-        let wanted = Wanted::new(members, partitions);
         match self {
-            Self::Range => Ok(range(&wanted)),
-            Self::RoundRobin => Ok(round_robin(&wanted, members.len())),
-            Self::Sticky | Self::CooperativeSticky => Ok(sticky(&wanted, members, partitions)),
-            Self::Custom(name, rule) => {
-                let invalid = |what: String| Error::new(ErrorKind::InvalidInput, format!("the assignor {name:?} {what}"));
-                let owners = catch_unwind(AssertUnwindSafe(|| rule(members, partitions)));
-                let owners = owners.map_err(|_| invalid("panicked".to_owned()))?;
-                if owners.len() != partitions.len() {
-                    return Err(invalid(format!("returned {} members for {} partitions", owners.len(), partitions.len())));
-                }
-                for ((partition, &owner), &topic) in partitions.iter().zip(&owners).zip(&wanted.topic_of) {
-                    if wanted.takers[topic].binary_search(&owner).is_err() {
-                        let what =
-                            format!("gave {partition} to member {owner}, which does not exist or has not subscribed to it");
-                        return Err(invalid(what));
-                    }
-                }
-                Ok(owners)
-            }
+            Self::Range => Ok(range(members, partitions)),
+            Self::RoundRobin => Ok(round_robin(members, partitions)),
+            Self::Sticky | Self::CooperativeSticky => Ok(sticky(members, partitions)),
+            Self::Custom(name, rule) => custom(&**rule, members, partitions)
+                .map_err(|what| Error::new(ErrorKind::InvalidInput, format!("the assignor {name:?} {what}"))),
         }
     }
 }
@@ -140,52 +126,52 @@ impl fmt::Debug for Assignor {
     }
 }
 
-/// Who wants what. Members, topics and partitions are numbers here.
-struct Wanted {
-    /// The topic of each partition.
-    topic_of: Vec<usize>,
-    /// The members that want each topic, in order.
-    takers: Vec<Vec<usize>>,
+/// For each topic, the number of its partitions and the members that want it, in order.
+fn topics(members: &[MemberDescription], partitions: &[TopicPartition]) -> impl Iterator<Item = (usize, Vec<usize>)> {
+    partitions.chunk_by(|one, next| one.topic == next.topic).map(|topic| {
+        let takers = (0..members.len()).filter(|member| members[*member].topics.contains(&topic[0].topic));
+        (topic.len(), takers.collect())
+    })
 }
 
-impl Wanted {
-    fn new(members: &[MemberDescription], partitions: &[TopicPartition]) -> Self {
-        let (mut topic_of, mut takers) = (Vec::with_capacity(partitions.len()), Vec::new());
-        for topic in partitions.chunk_by(|one, next| one.topic == next.topic) {
-            topic_of.resize(topic_of.len() + topic.len(), takers.len());
-            let wants = |(member, description): (usize, &MemberDescription)| {
-                description.topics.contains(&topic[0].topic).then_some(member)
-            };
-            takers.push(members.iter().enumerate().filter_map(wants).collect());
-        }
-        Self { topic_of, takers }
+/// Calls a rule of the user and checks its result. The error says what the rule did wrong.
+fn custom(rule: &Rule, members: &[MemberDescription], partitions: &[TopicPartition]) -> Result<Vec<usize>, String> {
+    let owners = catch_unwind(AssertUnwindSafe(|| rule(members, partitions))).map_err(|_| "panicked")?;
+    if owners.len() != partitions.len() {
+        return Err(format!("returned {} members for {} partitions", owners.len(), partitions.len()));
     }
+    for (partition, &owner) in partitions.iter().zip(&owners) {
+        if members.get(owner).is_none_or(|member| !member.topics.contains(&partition.topic)) {
+            return Err(format!("gave {partition} to member {owner}, which does not exist or has not subscribed to it"));
+        }
+    }
+    Ok(owners)
 }
 
-fn range(wanted: &Wanted) -> Vec<usize> {
-    let mut owners = Vec::with_capacity(wanted.topic_of.len());
-    for (topic, takers) in wanted.topic_of.chunk_by(|one, next| one == next).zip(&wanted.takers) {
-        let (each, more) = (topic.len() / takers.len(), topic.len() % takers.len());
+fn range(members: &[MemberDescription], partitions: &[TopicPartition]) -> Vec<usize> {
+    let mut owners = Vec::with_capacity(partitions.len());
+    for (count, takers) in topics(members, partitions) {
+        let (each, more) = (count / takers.len(), count % takers.len());
         for (number, &taker) in takers.iter().enumerate() {
-            owners.resize(owners.len() + each + usize::from(number < more), taker);
+            owners.extend(repeat_n(taker, each + usize::from(number < more)));
         }
     }
     owners
 }
 
-fn round_robin(wanted: &Wanted, member_count: usize) -> Vec<usize> {
-    let mut turn = 0;
-    let mut next = |topic: &usize| {
-        let takers = &wanted.takers[*topic];
-        // The first taker from `turn` on, or else the first of all.
-        let owner = takers[takers.partition_point(|taker| *taker < turn) % takers.len()];
-        turn = (owner + 1) % member_count;
-        owner
-    };
-    wanted.topic_of.iter().map(&mut next).collect()
+fn round_robin(members: &[MemberDescription], partitions: &[TopicPartition]) -> Vec<usize> {
+    let mut owners = Vec::with_capacity(partitions.len());
+    for (count, takers) in topics(members, partitions) {
+        // The turns go on behind the member that got the last partition.
+        let passed = owners.last().map_or(0, |last| takers.partition_point(|taker| taker <= last));
+        owners.extend(takers.into_iter().cycle().skip(passed).take(count));
+    }
+    owners
 }
 
-fn sticky(wanted: &Wanted, members: &[MemberDescription], partitions: &[TopicPartition]) -> Vec<usize> {
+fn sticky(members: &[MemberDescription], partitions: &[TopicPartition]) -> Vec<usize> {
+    let (counts, takers): (Vec<_>, Vec<_>) = topics(members, partitions).unzip();
+    let topic_of = counts.into_iter().enumerate().flat_map(|(topic, count)| repeat_n(topic, count)).collect();
     let mut before = vec![None; partitions.len()];
     for (member, description) in members.iter().enumerate() {
         let kept = description.partitions.iter().filter(|partition| description.topics.contains(&partition.topic));
@@ -194,16 +180,19 @@ fn sticky(wanted: &Wanted, members: &[MemberDescription], partitions: &[TopicPar
         }
     }
     let (owners, of) = (vec![0; partitions.len()], vec![Vec::new(); members.len()]);
-    let mut shares = Shares { wanted, owners, of, before };
+    let mut shares = Shares { topic_of, takers, owners, of, before };
     shares.fill();
     shares.balance();
     shares.take_back();
     shares.owners
 }
 
-/// An assignment that is being made.
-struct Shares<'a> {
-    wanted: &'a Wanted,
+/// An assignment that is being made. Members, topics and partitions are numbers here.
+struct Shares {
+    /// The topic of each partition.
+    topic_of: Vec<usize>,
+    /// The members that want each topic, in order.
+    takers: Vec<Vec<usize>>,
     /// The owner of each partition.
     owners: Vec<usize>,
     /// The partitions of each member.
@@ -212,12 +201,12 @@ struct Shares<'a> {
     before: Vec<Option<usize>>,
 }
 
-impl Shares<'_> {
+impl Shares {
     /// Leaves each partition with its owner. Gives the others to the members that have least.
     fn fill(&mut self) {
         let (kept, new): (Vec<_>, Vec<_>) = (0..self.owners.len()).partition(|partition| self.before[*partition].is_some());
         for partition in kept.into_iter().chain(new) {
-            let takers = &self.wanted.takers[self.wanted.topic_of[partition]];
+            let takers = &self.takers[self.topic_of[partition]];
             let least = || *takers.iter().min_by_key(|taker| self.of[**taker].len()).expect("each topic is wanted");
             let member = self.before[partition].unwrap_or_else(least);
             self.of[member].push(partition);
@@ -231,7 +220,7 @@ impl Shares<'_> {
     /// the third want no common topic.
     fn balance(&mut self) {
         // What a search has reached: members, and behind them topics.
-        let mut seen = vec![false; self.of.len() + self.wanted.takers.len()];
+        let mut seen = vec![false; self.of.len() + self.takers.len()];
         // The member that has most gives first. If it can give nothing, neither can those that it reaches, and they are left out.
         while let Some(giver) = (0..self.of.len()).filter(|member| !seen[*member]).max_by_key(|member| self.of[*member].len()) {
             let mut attempt = seen.clone();
@@ -250,12 +239,12 @@ impl Shares<'_> {
         let mut next = 0;
         while let Some(&(member, ..)) = reached.get(next) {
             for &partition in &self.of[member] {
-                let topic = self.wanted.topic_of[partition];
+                let topic = self.topic_of[partition];
                 if std::mem::replace(&mut seen[self.of.len() + topic], true) {
                     continue;
                 }
                 let first_new = reached.len();
-                for &taker in &self.wanted.takers[topic] {
+                for &taker in &self.takers[topic] {
                     if !std::mem::replace(&mut seen[taker], true) {
                         reached.push((taker, partition, next));
                     }
@@ -283,7 +272,7 @@ impl Shares<'_> {
                 let now = self.owners[partition];
                 let Some(before) = self.before[partition].filter(|before| *before != now) else { continue };
                 // The member that had it has less, or has something new that it can give in exchange.
-                let is_wanted = |other: &usize| self.wanted.takers[self.wanted.topic_of[*other]].binary_search(&now).is_ok();
+                let is_wanted = |other: &usize| self.takers[self.topic_of[*other]].binary_search(&now).is_ok();
                 let exchange =
                     self.of[before].iter().find(|other| self.before[**other] != Some(before) && is_wanted(other)).copied();
                 if self.of[before].len() < self.of[now].len() {
