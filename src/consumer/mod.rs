@@ -691,11 +691,8 @@ impl Consumer {
         self.options.broker.check()?;
         let topics = subscription.topics(&self.options.broker)?;
         let chooses_topics = matches!(subscription, Subscription::Matching(_));
-        let is_new = self.sleeper.with_member(|members, id, _| {
-            let is_new = members.subscribe(id, topics, chooses_topics)?;
-            members.update_topics(&|topic| self.options.broker.topic_facts(topic));
-            Ok::<_, Error>(is_new)
-        });
+        let facts_of = |topic: &str| self.options.broker.topic_facts(topic);
+        let is_new = self.sleeper.with_member(|members, id, _| members.subscribe(id, topics, chooses_topics, &facts_of));
         let message = "the consumer is no member of a group: build it with `group` and `subscribe`";
         let is_new = is_new.ok_or_else(|| Error::new(ErrorKind::InvalidInput, message))?;
         self.options.subscription = Some(subscription);

@@ -548,11 +548,7 @@ impl ConsumerOptions {
                 session_timeout: options.session_timeout,
                 waker: consumer.sleeper.clone().into(),
             };
-            let id = group.with(|members, now| {
-                let id = members.join(profile, now)?;
-                members.update_topics(&|topic| options.broker.topic_facts(topic));
-                Ok::<_, Error>(id)
-            })?;
+            let id = group.with(|members, now| members.join(profile, &|topic| options.broker.topic_facts(topic), now))?;
             let _ = consumer.sleeper.member.set((Arc::downgrade(group), id));
         }
         Ok(consumer)

@@ -27,12 +27,15 @@ const MEMBERS_PER_BROKER: MemberId = 1_000_000;
 /// The number of a member in its group. No other member gets it again.
 pub(crate) type MemberId = u64;
 
+/// The names of topics.
+type Names = BTreeSet<Arc<str>>;
+
 /// What a member says when it joins.
 pub(crate) struct Profile {
     /// A member with such a name is *static*: it can leave and return without a rebalance.
     pub(crate) instance_id: Option<Arc<str>>,
     pub(crate) client_id: Arc<str>,
-    pub(crate) topics: BTreeSet<Arc<str>>,
+    pub(crate) topics: Names,
     /// Whether it chooses its topics by a rule, and so wants to hear of new ones.
     pub(crate) chooses_topics: bool,
     /// At least one. The first one is preferred.
@@ -73,6 +76,9 @@ pub(crate) struct TopicFacts {
     pub(crate) id: u128,
     pub(crate) partition_count: u32,
 }
+
+/// Looks up a topic by its name. `None`: it does not exist.
+pub(crate) type FactsOf<'a> = &'a dyn Fn(&str) -> Option<TopicFacts>;
 
 /// Who has a partition.
 #[derive(Clone, Copy)]
@@ -135,7 +141,7 @@ impl Members {
     ///
     /// # Errors
     /// `Conflict` if the other members offer none of its assignors, `TooLarge` if the group is full.
-    pub(crate) fn join(&mut self, profile: Profile, now: Duration) -> Result<MemberId> {
+    pub(crate) fn join(&mut self, profile: Profile, facts_of: FactsOf<'_>, now: Duration) -> Result<MemberId> {
         let is_replaced = |member: &Member| profile.instance_id.is_some() && member.profile.instance_id == profile.instance_id;
         let others = || self.members.values().filter(|member| !is_replaced(member));
         let is_common = |assignor: &Assignor| others().all(|other| other.profile.offers(assignor));
@@ -163,11 +169,12 @@ impl Members {
         let mut member = Member { profile, presence: Presence::Working, since: now, has_news: true };
         member.begin(Presence::Working, now, &mut self.next_expiry);
         self.members.insert(id, member);
+        self.update_topics(facts_of);
         Ok(id)
     }
 
-    /// Lets a member subscribe to topics. Returns `false` if it has these already. [`Members::update_topics`] has to follow.
-    pub(crate) fn subscribe(&mut self, id: MemberId, topics: BTreeSet<Arc<str>>, chooses_topics: bool) -> Result<bool> {
+    /// Lets a member subscribe to topics. Returns `false` if it has these already.
+    pub(crate) fn subscribe(&mut self, id: MemberId, topics: Names, chooses_topics: bool, facts_of: FactsOf<'_>) -> Result<bool> {
         let member = self.member(id)?;
         let before = std::mem::replace(&mut member.profile.topics, topics.clone());
         let is_new = before != topics;
@@ -180,6 +187,7 @@ impl Members {
             alike.for_each(|other| other.profile.topics = topics.clone());
             self.call_choosers();
         }
+        self.update_topics(facts_of);
         Ok(is_new)
     }
 
@@ -279,8 +287,8 @@ impl Members {
         Err(Error::new(ErrorKind::NotFound, format!("{partition} is gone: its topic was deleted")))
     }
 
-    /// Looks at the topics again that members have asked for. `facts_of` returns `None` for a topic that does not exist.
-    pub(crate) fn update_topics(&mut self, facts_of: &dyn Fn(&str) -> Option<TopicFacts>) {
+    /// Looks at the topics again that members have asked for.
+    pub(crate) fn update_topics(&mut self, facts_of: FactsOf<'_>) {
         let before = std::mem::take(&mut self.topics);
         let wanted = self.members.values().flat_map(|member| &member.profile.topics);
         let names: BTreeSet<_> = wanted.chain(before.keys()).cloned().collect();

@@ -17,7 +17,7 @@ pub(crate) use elsewhere::Share;
 pub use offsets::CommittedOffset;
 
 use crate::Result;
-use crate::group::members::{Members, TopicFacts};
+use crate::group::members::{FactsOf, Members};
 use crate::group::offsets::OffsetLog;
 use crate::partition::Partition;
 use crate::record::TopicPartition;
@@ -193,7 +193,7 @@ impl Groups {
     }
 
     /// Tells the members of all groups that topics were created, changed or deleted.
-    pub(crate) fn update_topics(&self, facts_of: &dyn Fn(&str) -> Option<TopicFacts>) {
+    pub(crate) fn update_topics(&self, facts_of: FactsOf<'_>) {
         let groups: Vec<_> = self.live.lock().values().cloned().collect();
         for group in groups {
             group.with(|members, _| {

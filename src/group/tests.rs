@@ -197,8 +197,7 @@ impl Model {
             session_timeout: SESSION,
             waker: Waker::noop().clone(),
         };
-        let id = self.members.join(profile, self.now).unwrap();
-        self.update_topics();
+        let id = self.members.join(profile, &|topic| self.topics.get(topic).copied(), self.now).unwrap();
         if let Some(instance_id) = &instance_id {
             let old = self.views.iter().find(|(_, view)| view.instance_id.as_ref() == Some(instance_id)).map(|(id, _)| *id);
             if let Some((old, view)) = old.and_then(|old| self.views.remove_entry(&old)) {
@@ -282,8 +281,7 @@ impl Model {
             (10..12, _) => self.change_topic(random),
             (12..14, Some(id)) => {
                 let topics = names(["a", "a b", "b c"][random.usize(..3)]);
-                self.members.subscribe(id, topics.clone(), false).unwrap();
-                self.update_topics();
+                self.members.subscribe(id, topics.clone(), false, &|topic| self.topics.get(topic).copied()).unwrap();
                 self.views.get_mut(&id).unwrap().topics = topics;
             }
             (_, Some(id)) => self.poll(id, random.bool()),
