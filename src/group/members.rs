@@ -81,7 +81,7 @@ pub(crate) struct TopicFacts {
 pub(crate) type FactsOf<'a> = &'a dyn Fn(&str) -> Option<TopicFacts>;
 
 /// Who has a partition.
-#[derive(Clone, Copy)]
+#[derive(Default)]
 struct Place {
     owner: Option<Owner>,
     target: Option<MemberId>,
@@ -154,17 +154,16 @@ impl Members {
         let replaced = self.members.iter().find(|(_, member)| is_replaced(member)).map(|(id, _)| *id);
         self.last_id += 1;
         let id = self.last_id;
-        match replaced.and_then(|old_id| Some((old_id, self.members.remove(&old_id)?))) {
-            Some((old_id, old)) => {
-                // A late member had nothing reserved.
-                self.is_outdated |= old.presence == Presence::Late || !old.profile.wants_the_same_as(&profile);
-                self.release(old_id, |_| true);
-                let targets = self.places.values_mut().filter_map(|place| place.target.as_mut());
-                targets.filter(|target| **target == old_id).for_each(|target| *target = id);
-                // If the old member is still there, it hears that it was replaced.
-                self.wakers.push(old.profile.waker);
-            }
-            None => self.is_outdated = true,
+        if let Some((old_id, old)) = replaced.and_then(|old_id| self.members.remove_entry(&old_id)) {
+            // A late member had nothing reserved.
+            self.is_outdated |= old.presence == Presence::Late || !old.profile.wants_the_same_as(&profile);
+            self.release(old_id, |_| true);
+            let targets = self.places.values_mut().filter_map(|place| place.target.as_mut());
+            targets.filter(|target| **target == old_id).for_each(|target| *target = id);
+            // If the old member is still there, it hears that it was replaced.
+            self.wakers.push(old.profile.waker);
+        } else {
+            self.is_outdated = true;
         }
         let mut member = Member { profile, presence: Presence::Working, since: now, has_news: true };
         member.begin(Presence::Working, now, &mut self.next_expiry);
@@ -298,13 +297,11 @@ impl Members {
         }
         // The owners hear that a deleted topic is gone. Its name may already belong to a new one.
         let id_in = |topics: &BTreeMap<Arc<str>, TopicFacts>, name: &str| topics.get(name).map(|facts| facts.id);
-        let mut owners = Vec::new();
-        self.places.retain(|partition, place| {
-            let is_same = id_in(&before, &partition.topic) == id_in(&self.topics, &partition.topic);
-            owners.extend(place.owner.filter(|_| !is_same).map(|owner| owner.member));
-            is_same
-        });
-        owners.into_iter().for_each(|owner| self.call(owner));
+        let is_same = |topic: &str| id_in(&before, topic) == id_in(&self.topics, topic);
+        let places = std::mem::take(&mut self.places).into_iter();
+        let (kept, gone): (BTreeMap<_, _>, _) = places.partition(|(partition, _)| is_same(&partition.topic));
+        self.places = kept;
+        gone.into_values().filter_map(|place| place.owner).for_each(|owner| self.call(owner.member));
         self.reassign();
     }
 
@@ -415,17 +412,13 @@ impl Members {
         }
         let assigned = self.assignor().map_or(Ok(Vec::new()), |assignor| assignor.assign(&members, &partitions));
         self.failure = assigned.as_ref().err().cloned();
-        match assigned {
-            Ok(targets) => {
-                self.places.values_mut().for_each(|place| place.target = None);
-                for (partition, target) in partitions.into_iter().zip(targets) {
-                    self.places.entry(partition).or_insert(Place { owner: None, target: None }).target = Some(ids[target]);
-                }
-                self.settle();
-            }
-            // The members go on with what they have, and hear of the error.
-            Err(_) => self.call_all(|_| true),
+        // After an error, the members go on with what they have, and hear of it.
+        let Ok(targets) = assigned else { return self.call_all(|_| true) };
+        self.places.values_mut().for_each(|place| place.target = None);
+        for (partition, target) in partitions.into_iter().zip(targets) {
+            self.places.entry(partition).or_default().target = Some(ids[target]);
         }
+        self.settle();
     }
 
     /// Frees the partitions that nobody works on, and calls the members that have to give up or take over something.
