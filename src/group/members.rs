@@ -174,7 +174,7 @@ impl Members {
 
     /// Lets a member subscribe to topics. Returns `false` if it has these already.
     pub(crate) fn subscribe(&mut self, id: MemberId, topics: Names, chooses_topics: bool, facts_of: FactsOf<'_>) -> Result<bool> {
-        let member = self.member(id)?;
+        let member = self.members.get_mut(&id).ok_or_else(replaced)?;
         let before = std::mem::replace(&mut member.profile.topics, topics.clone());
         let is_new = before != topics;
         member.profile.chooses_topics = chooses_topics;
@@ -218,9 +218,7 @@ impl Members {
         if let Some(error) = &self.failure {
             return Err(error.clone());
         }
-        if !std::mem::take(&mut self.member(id)?.has_news) {
-            return Ok(None);
-        }
+        let Some(member) = self.members.get_mut(&id).filter(|member| member.has_news) else { return Ok(None) };
         let mut assignment = Assignment { late_by, ..Assignment::default() };
         for (partition, place) in &mut self.places {
             if place.target == Some(id) && place.owner.is_none() {
@@ -234,7 +232,7 @@ impl Members {
             }
         }
         // If it does not release them now, it hears of them again.
-        self.member(id)?.has_news = !assignment.revoked.is_empty();
+        member.has_news = !assignment.revoked.is_empty();
         Ok(Some(assignment))
     }
 
@@ -447,10 +445,6 @@ impl Members {
             member.has_news = true;
             self.wakers.push(member.profile.waker.clone());
         }
-    }
-
-    fn member(&mut self, id: MemberId) -> Result<&mut Member> {
-        self.members.get_mut(&id).ok_or_else(replaced)
     }
 
     /// The members in Kafka's order: static ones by their names, so that they get the same again, then the others by age.
