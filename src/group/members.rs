@@ -380,11 +380,6 @@ impl Members {
         self.members.get(&id).is_some_and(|member| member.presence == Presence::Late)
     }
 
-    /// The members with their partitions.
-    pub(crate) fn describe(&self) -> Vec<MemberDescription> {
-        self.descriptions().into_iter().map(|(_, description)| description).collect()
-    }
-
     /// The assignor that the members have in common. Of several, the first member's preference counts.
     pub(crate) fn assignor(&self) -> Option<&Assignor> {
         let first = self.members.values().next()?;
@@ -447,7 +442,9 @@ impl Members {
         }
     }
 
-    /// The members in Kafka's order: static ones by their names, so that they get the same again, then the others by age.
+    /// The members with their partitions.
+    ///
+    /// They are in Kafka's order: static ones by their names, so that they get the same again, then the others by age.
     pub(crate) fn descriptions(&self) -> Vec<(MemberId, MemberDescription)> {
         let describe = |(id, member): (&MemberId, &Member)| {
             let Profile { instance_id, client_id, topics, .. } = &member.profile;

@@ -225,7 +225,8 @@ impl Groups {
         let live = self.live.lock().get(&name).cloned();
         let (mut state, assignor, mut members) = live.map_or((GroupState::Empty, None, Vec::new()), |group| {
             let members = group.members.lock();
-            (members.state(), members.assignor().map(|assignor| assignor.name().into()), members.describe())
+            let descriptions = members.descriptions().into_iter().map(|(_, description)| description).collect();
+            (members.state(), members.assignor().map(|assignor| assignor.name().into()), descriptions)
         });
         if let Some(others) = self.elsewhere.lock().get(&name) {
             state = if state == GroupState::Empty { GroupState::Stable } else { state };

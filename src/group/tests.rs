@@ -312,7 +312,7 @@ impl Model {
                 assert!(
                     many.owned.keys().all(|partition| !few.topics.contains(&partition.topic)),
                     "the shares are not even: {:?}",
-                    self.members.describe()
+                    self.members.descriptions()
                 );
             }
         }
