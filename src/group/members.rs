@@ -341,6 +341,10 @@ impl Members {
 
     /// Notes which members are late, and removes static ones that did not return.
     pub(crate) fn expire(&mut self, now: Duration) {
+        if self.next_expiry.is_none_or(|next| next > now) {
+            // A later call is planned already, if one is needed.
+            return;
+        }
         let mut is_changed = false;
         self.members.retain(|_, member| {
             let is_due = member.deadline().is_some_and(|deadline| deadline <= now);

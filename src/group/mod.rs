@@ -283,11 +283,6 @@ impl Group {
 
 impl Work for Group {
     fn run(self: Arc<Self>) {
-        self.with(|members, now| {
-            // Otherwise another entry of the schedule has replaced this one.
-            if members.next_expiry.is_some_and(|next| next <= now) {
-                members.expire(now);
-            }
-        });
+        self.with(Members::expire);
     }
 }
