@@ -566,15 +566,11 @@ impl Consumer {
         self.options.broker.check()?;
         // If a log was truncated or deleted, the next poll says so. The others are committed all the same.
         let is_wanted = |assigned: &Assigned| is_wanted(assigned) && assigned.log.is_some() && !assigned.is_cut();
-        let wanted = self.partitions.iter().filter(|assigned| is_wanted(assigned));
-        let positions: Vec<_> = wanted.map(|assigned| (assigned.partition.clone(), assigned.position.into())).collect();
-        if positions.is_empty() {
-            return Ok(Receipt::done(Ok(())));
-        }
-        let keys = self.note_commits(positions)?;
+        let wanted: Vec<_> = (0..self.partitions.len()).filter(|index| is_wanted(&self.partitions[*index])).collect();
+        let position = |index: &usize| (self.partitions[*index].partition.clone(), self.partitions[*index].position.into());
+        let keys = self.note_commits(wanted.iter().map(position).collect())?;
         // Also if it cannot be stored now: it counts, and the next commit stores it.
-        let committed = self.partitions.iter_mut().filter(|assigned| is_wanted(assigned));
-        committed.for_each(|assigned| assigned.committed = Some(assigned.position));
+        wanted.into_iter().for_each(|index| self.partitions[index].committed = Some(self.partitions[index].position));
         self.store_commits(keys)
     }
 
