@@ -342,19 +342,19 @@ struct Inner {
 
 /// The topics that were used. The directory knows all of them. `None`: it is being created or deleted, and only the thread that does it may open
 /// it.
-type Topics = BTreeMap<Arc<str>, Option<Topic>>;
+type Topics = BTreeMap<String, Option<Topic>>;
 
 /// The right to create or delete the topic of a name. Others who need the name wait until this is dropped.
 struct Reservation<'a> {
     inner: &'a Inner,
-    name: Arc<str>,
+    name: &'a str,
 }
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         let mut topics = self.inner.topics.lock();
-        if matches!(topics.get(&self.name), Some(None)) {
-            topics.remove(&self.name);
+        if matches!(topics.get(self.name), Some(None)) {
+            topics.remove(self.name);
         }
         self.inner.released.notify_all();
     }
@@ -526,7 +526,7 @@ impl Broker {
         names.retain(|name| !matches!(self.find_locked(name, &mut topics), Ok(None)));
         if self.is_read_only() {
             // Another process may have deleted some. Their files would stay open here.
-            topics.retain(|name, _| **name == *OFFSETS_TOPIC || names.binary_search_by(|other| (**other).cmp(name)).is_ok());
+            topics.retain(|name, _| name == OFFSETS_TOPIC || names.binary_search(name).is_ok());
         }
         Ok(names)
     }
@@ -712,9 +712,8 @@ impl Broker {
         Ok(topics)
     }
 
-    fn reserve(&self, name: &str, mut topics: MutexGuard<'_, Topics>) -> Reservation<'_> {
-        let name: Arc<str> = name.into();
-        topics.insert(name.clone(), None);
+    fn reserve<'a>(&'a self, name: &'a str, mut topics: MutexGuard<'_, Topics>) -> Reservation<'a> {
+        topics.insert(name.to_owned(), None);
         Reservation { inner: &self.inner, name }
     }
 
@@ -727,9 +726,8 @@ impl Broker {
             }
             topics.remove(name);
         }
-        let name: Arc<str> = name.into();
-        let topic = unless(ErrorKind::NotFound, Topic::open(&*self.inner.directory, &name, &self.inner.shared))?;
-        Ok(topic.and_then(|topic| topics.entry(name).or_insert(Some(topic)).clone()))
+        let topic = unless(ErrorKind::NotFound, Topic::open(&*self.inner.directory, name, &self.inner.shared))?;
+        Ok(topic.and_then(|topic| topics.entry(name.to_owned()).or_insert(Some(topic)).clone()))
     }
 
     /// Creates a topic in the directory of this broker. The groups are not told.
@@ -739,7 +737,7 @@ impl Broker {
         if self.find_locked(name, &mut topics)?.is_some() {
             bail!(AlreadyExists, "there is a topic {name}");
         }
-        let reservation = self.reserve(name, topics);
+        let _reservation = self.reserve(name, topics);
         let names = self.inner.shared.with_files(|| self.inner.directory.names())?;
         if names.iter().any(|other| other == name) && self.inner.directory.open_directory(name).is_err() {
             bail!(InvalidInput, "{name} is a file, and no topic");
@@ -747,8 +745,8 @@ impl Broker {
         if names.len() >= topics_max {
             return Err(too_many_topics());
         }
-        let topic = Topic::create(&*self.inner.directory, &reservation.name, id, options, &self.inner.shared)?;
-        self.inner.topics.lock().insert(reservation.name.clone(), Some(topic.clone()));
+        let topic = Topic::create(&*self.inner.directory, name, id, options, &self.inner.shared)?;
+        self.inner.topics.lock().insert(name.to_owned(), Some(topic.clone()));
         Ok(topic)
     }
 }

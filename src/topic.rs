@@ -266,7 +266,7 @@ impl Topic {
     /// Creates a topic in the directory of a broker. It survives a power cut when this returns.
     pub(crate) fn create(
         parent: &dyn Directory,
-        name: &Arc<str>,
+        name: &str,
         id: u128,
         options: TopicOptions,
         shared: &Arc<Shared>,
@@ -296,10 +296,10 @@ impl Topic {
     ///
     /// # Errors
     /// `NotFound` if there is no topic of this name.
-    pub(crate) fn open(parent: &dyn Directory, name: &Arc<str>, shared: &Arc<Shared>) -> Result<Self> {
+    pub(crate) fn open(parent: &dyn Directory, name: &str, shared: &Arc<Shared>) -> Result<Self> {
         let (directory, id, options) = shared.with_files(|| read(parent, name))?;
         let inner = Inner {
-            name: name.clone(),
+            name: name.into(),
             id,
             directory,
             shared: shared.clone(),
@@ -684,8 +684,8 @@ mod tests {
     #[test]
     fn a_copy_is_renewed_whenever_the_power_goes() -> Result<()> {
         for changes in 0.. {
-            let (disk, name) = (SimDisk::new(changes), Arc::from("orders"));
-            let topic = Topic::create(&*disk.root(), &name, 1, TopicOptions::new(), &shared(&disk))?;
+            let (disk, name) = (SimDisk::new(changes), "orders");
+            let topic = Topic::create(&*disk.root(), name, 1, TopicOptions::new(), &shared(&disk))?;
             topic.partition(0)?.append([Record::new("an order")]).wait()?;
             disk.stop_after(changes);
             let is_renewed = topic.renew_copy(0, 7).is_ok();
@@ -697,7 +697,7 @@ mod tests {
                 let mut names = directory.names()?;
                 names.sort();
                 assert_eq!(names, ["0", FILE], "after {changes} changes");
-                let log_end = Topic::open(&*disk.root(), &name, &shared(&disk))?.partition(0)?.log_end_offset();
+                let log_end = Topic::open(&*disk.root(), name, &shared(&disk))?.partition(0)?.log_end_offset();
                 assert!(log_end == 7 || log_end <= 1 && !is_renewed, "{log_end} records after {changes} changes");
             }
             if is_renewed {
