@@ -659,11 +659,10 @@ impl Broker {
     /// flush has reported. In a cluster, `OutcomeUnknown` if the other brokers have not answered in time.
     pub fn close(&self) -> Result<()> {
         let inner = &*self.inner;
-        if inner.closed.get() > 0 {
-            return Ok(());
-        }
         // In a forked child, nobody would release the locks.
-        self.check()?;
+        if let Err(error) = self.check() {
+            return if inner.closed.get() > 0 { Ok(()) } else { Err(error) };
+        }
         let mut left = Ok(());
         if let Some(replication) = inner.shared.replication.get() {
             // What lingers needs the other brokers. With a closed timer, its time is over.
