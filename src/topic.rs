@@ -263,7 +263,7 @@ struct Inner {
 type Slot = Mutex<Option<Partition>>;
 
 impl Topic {
-    /// Creates a topic in the directory of a broker. It survives a power cut when this returns.
+    /// Creates a topic in the directory of a broker. It survives a power cut when this returns. The caller has checked the options.
     pub(crate) fn create(
         parent: &dyn Directory,
         name: &str,
@@ -271,7 +271,6 @@ impl Topic {
         options: TopicOptions,
         shared: &Arc<Shared>,
     ) -> Result<Self> {
-        options.check()?;
         let unnamed = unnamed(id);
         let directory = shared.with_files(|| parent.create_directory(&unnamed))?;
         let complete = || {
@@ -417,9 +416,7 @@ impl Topic {
         }
         let slot = inner.partitions.lock().entry(partition).or_default().clone();
         let mut slot = slot.lock();
-        if let Some(error) = inner.gone.get() {
-            return Err(error.clone());
-        }
+        self.check()?;
         if let Some(partition) = &*slot {
             if partition.is_replicated() || !partition.is_closed() {
                 return Ok(partition.clone());
@@ -494,10 +491,8 @@ impl Topic {
     ) -> Result<()> {
         let inner = &*self.inner;
         let _changing = inner.changing.lock();
-        if let Some(error) = inner.gone.get() {
-            // A new topic may have the name.
-            return Err(error.clone());
-        }
+        // A new topic may have the name.
+        self.check()?;
         let old = self.options();
         let (old, new) = (old.partitions, change(old));
         new.check()?;
@@ -551,6 +546,11 @@ impl Topic {
         // The program may be about to close them. This waits for it.
         closed.into_iter().for_each(Partition::abandon);
         open.into_iter().map(Partition::close_here).fold(Ok(()), Result::and)
+    }
+
+    /// Fails if the topic was deleted or closed.
+    fn check(&self) -> Result<()> {
+        self.inner.gone.get().cloned().map_or(Ok(()), Err)
     }
 
     /// Lets no partition be opened any more. Returns those that are open.
@@ -633,11 +633,10 @@ fn unnamed(id: u128) -> String {
 /// Kafka's rule for the names of topics and groups.
 pub(crate) fn check_name(name: &str) -> Result<()> {
     let is_good = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    if (1..=249).contains(&name.len()) && name.bytes().all(is_good) && name != "." && name != ".." {
-        return Ok(());
+    if !(1..=249).contains(&name.len()) || !name.bytes().all(is_good) || name == "." || name == ".." {
+        bail!(InvalidInput, "{name:?} is no name: it has to consist of 1 to 249 letters, digits, '.', '_' and '-'");
     }
-    let message = format!("{name:?} is no name: it has to consist of 1 to 249 letters, digits, '.', '_' and '-'");
-    Err(Error::new(ErrorKind::InvalidInput, message))
+    Ok(())
 }
 
 /// The hash function MurmurHash2 with Kafka's seed.
