@@ -13,7 +13,7 @@ use crate::record::{Batch, Record};
 use crate::schedule::{Maintenance, Work};
 use crate::topic::Topic;
 use crate::wait::{Watermark, sleep_until};
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, Result};
 use fastrand::Rng;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -575,7 +575,7 @@ impl OpenBatch {
             self.log.check_record(record)?;
         }
         self.log.wait_for_brokers(self.options.block_max)?;
-        let mut deadline = None;
+        let mut blocked_since = None;
         let mut state = loop {
             let mut state = self.state.lock();
             if let Some(error) = &state.error {
@@ -597,7 +597,7 @@ impl OpenBatch {
             if state.sent.is_none() || (len < batch_bytes && len + record_len <= len_max) {
                 break state;
             }
-            self.wait_for_room(state, deadline.get_or_insert_with(|| Instant::now().checked_add(self.options.block_max)))?;
+            self.wait_for_room(state, *blocked_since.get_or_insert_with(Instant::now))?;
         };
         let timer = self.options.broker.timer();
         let number = state.batch.len() as u32;
@@ -672,18 +672,18 @@ impl OpenBatch {
 
     /// Waits until the open batch, which is full, is in the log.
     #[cold]
-    fn wait_for_room(&self, state: MutexGuard<'_, State>, deadline: &Option<Instant>) -> Result<()> {
+    fn wait_for_room(&self, state: MutexGuard<'_, State>, blocked_since: Instant) -> Result<()> {
         let Some(sent) = state.sent.clone() else { return Ok(()) };
         self.append_soon(state);
         if self.log.is_replicated() {
             return Ok(());
         }
-        let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        sleep_until(left, |waker| sent.has_result.reached(1, waker).then_some(())).ok_or_else(|| {
-            let message =
-                format!("the disk is behind, and {:?} were not enough to catch up: see `block_max`", self.options.block_max);
-            Error::new(ErrorKind::BufferFull, message)
-        })
+        let block_max = self.options.block_max;
+        let left = block_max.saturating_sub(blocked_since.elapsed());
+        if sleep_until(Some(left), |waker| sent.has_result.reached(1, waker).then_some(())).is_none() {
+            bail!(BufferFull, "the disk is behind, and {block_max:?} were not enough to catch up: see `block_max`");
+        }
+        Ok(())
     }
 }
 
