@@ -375,10 +375,7 @@ impl Producer {
         if let Err(error) = self.inner.options.broker.check() {
             return Receipt::done(Err(error));
         }
-        let partitions = self.inner.partitions.lock();
-        let open = partitions.topics.values().flat_map(|batches| batches.open.iter().flatten().cloned());
-        let mut open: Vec<_> = open.collect();
-        drop(partitions);
+        let mut open: Vec<_> = self.inner.partitions.lock().batches().cloned().collect();
         // Last, because it returns its error until it is reopened, and would hide those of others.
         open.sort_by_cached_key(|open| open.log.has_failed());
         open.iter().for_each(|open| open.append());
@@ -432,6 +429,10 @@ impl Partitions {
         self.count += usize::from(slots[partition as usize].replace(open.clone()).is_none());
         self.batch_bytes = options.batch_bytes.min(options.buffer_bytes / self.count);
         Ok((open, self.batch_bytes))
+    }
+
+    fn batches(&self) -> impl Iterator<Item = &Arc<OpenBatch>> {
+        self.topics.values().flat_map(|batches| batches.open.iter().flatten())
     }
 
     fn forget(&mut self, is_over: impl Fn(&Arc<OpenBatch>) -> bool) {
@@ -502,7 +503,7 @@ impl Pending<()> for Flush {
 impl Drop for Inner {
     fn drop(&mut self) {
         if self.options.broker.check().is_ok() {
-            for open in self.partitions.get_mut().topics.values().flat_map(|batches| batches.open.iter().flatten()) {
+            for open in self.partitions.get_mut().batches() {
                 // What has to wait for the disk is left to the background thread.
                 open.append_soon(open.state.lock());
             }
@@ -602,10 +603,7 @@ impl OpenBatch {
         let timer = self.options.broker.timer();
         let number = state.batch.len() as u32;
         state.batch.push_at(record, timer.clock.timestamp());
-        let sent = match &state.sent {
-            Some(sent) => sent.clone(),
-            None => self.begin(&mut state, lingers),
-        };
+        let sent = state.sent.clone().unwrap_or_else(|| self.begin(&mut state, lingers));
         // Once the timer is closed, it appends nothing any more.
         if state.batch.framed_len() >= batch_bytes || timer.is_closed() || !lingers && number == 0 {
             self.append_soon(state);
@@ -639,7 +637,7 @@ impl OpenBatch {
     fn append(&self) {
         while !self.try_append(self.state.lock()) {
             if let Err(error) = self.log.make_room() {
-                self.complete(self.state.lock(), Err(error));
+                self.fail(error);
             }
         }
     }
@@ -667,7 +665,7 @@ impl OpenBatch {
         }
         drop(state);
         self.log.wake_readers();
-        sent.finish(result);
+        sent.set_result(result);
     }
 
     /// Waits until the open batch, which is full, is in the log.
@@ -710,12 +708,12 @@ impl Work for SentBatch {
     }
 
     fn fail(&self, error: Error) {
-        self.open.complete(self.open.state.lock(), Err(error));
+        self.open.fail(error);
     }
 }
 
 impl SentBatch {
-    fn finish(&self, result: Result<Appended>) {
+    fn set_result(&self, result: Result<Appended>) {
         let _ = self.result.set(result);
         self.has_result.increment();
     }

@@ -27,7 +27,7 @@ impl Done for SentBatch {
         let truncations = self.open.log.truncations();
         let result = result.map(|offsets| Appended { offset: offsets.start, next_offset: offsets.end, truncations });
         let last = self.open.state.lock().on_its_way.take_if(|last| std::ptr::eq(&**last, self));
-        self.finish(result);
+        self.set_result(result);
         drop(last);
     }
 }
