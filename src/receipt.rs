@@ -173,7 +173,7 @@ pub(crate) trait Pending<T>: Send + Sync {
     fn finish(&self, number: u32, waker: Option<&Waker>) -> Result<Option<T>>;
 }
 
-impl<T> Receipt<T> {
+impl<T: Clone> Receipt<T> {
     /// A receipt whose result is known.
     #[inline]
     pub(crate) fn done(result: Result<T>) -> Self {
@@ -189,9 +189,7 @@ impl<T> Receipt<T> {
     pub(crate) fn pending(work: Arc<dyn Pending<T>>, number: u32) -> Self {
         Self(State::Pending(work, number))
     }
-}
 
-impl<T: Clone> Receipt<T> {
     /// Blocks until the work is done.
     ///
     #[doc = example!(log)]
