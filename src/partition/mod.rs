@@ -800,8 +800,7 @@ impl Inner {
         let is_writer = self.shared.lock.is_some();
         let known = writer.tails.clone();
         // If this fails, readers open the files again.
-        known.iter().for_each(|segment| self.note_name(segment));
-        writer.close(&self.shared);
+        self.close_tails(writer);
         let log_start = upkeep.state.get().log_start;
         // A new file can have the name of one whose records were all deleted.
         let is_known = |segment: &Segment, name| !is_writer && segment.next_offset() > log_start && segment.follow(name);

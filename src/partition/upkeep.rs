@@ -305,10 +305,16 @@ impl Inner {
     }
 
     /// Notes the name of a file that is about to be closed. Readers open it again.
-    pub(super) fn note_name(&self, segment: &Segment) {
+    fn note_name(&self, segment: &Segment) {
         if let Some(slot) = self.segments.lock().get_mut(&segment.base_offset) {
             slot.name = segment.name();
         }
+    }
+
+    /// Closes the segments that are not complete, without a sync. Readers find them by their present names.
+    pub(super) fn close_tails(&self, writer: &mut Writer) {
+        writer.tails.iter().for_each(|segment| self.note_name(segment));
+        writer.close(&self.shared);
     }
 
     /// Seals and closes the last segment. The next append opens it again.
@@ -359,8 +365,7 @@ impl Inner {
         // The old marks would seem to belong to the new segment.
         upkeep.state.remove_marks().map_err(|error| self.fail(error))?;
         // The sync may have renamed them.
-        writer.tails.iter().for_each(|segment| self.note_name(segment));
-        writer.close(&self.shared);
+        self.close_tails(writer);
         let deleted = std::mem::take(&mut *self.segments.lock());
         let remove = |slot: &Slot| {
             let (name, open) = (slot.name.to_string(), slot.open.upgrade());
@@ -487,8 +492,7 @@ impl Inner {
         let mut writer = self.writer.lock();
         if !is_sealed && (self.shared.lock.is_none() || self.has_failed()) {
             // Nothing more is written here. Readers open the files again.
-            writer.tails.iter().for_each(|segment| self.note_name(segment));
-            writer.close(&self.shared);
+            self.close_tails(&mut writer);
         }
         writer.tails.is_empty()
     }
