@@ -236,7 +236,7 @@ impl Partition {
         let _upkeep = inner.upkeep()?;
         // Read first: what is appended from now on stays.
         let end = inner.end.get();
-        let bases: Vec<_> = inner.segments.lock().keys().copied().collect();
+        let bases = inner.base_offsets();
         let count = inner.expired(retention, &bases);
         Ok(bases.get(count).copied().unwrap_or(end).max(inner.start()))
     }

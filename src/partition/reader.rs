@@ -93,8 +93,7 @@ impl Partition {
     }
 
     fn find_time(&self, start: u64, timestamp: Timestamp) -> Result<Option<u64>> {
-        let bases: Vec<_> = self.inner.segments.lock().keys().copied().collect();
-        for base_offset in bases {
+        for base_offset in self.inner.base_offsets() {
             if self.inner.facts(base_offset)?.max_timestamp < timestamp {
                 continue;
             }

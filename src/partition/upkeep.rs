@@ -410,7 +410,7 @@ impl Inner {
         // Read first: what is appended from now on stays.
         let end = self.end.get();
         let now = self.log_time();
-        let bases: Vec<_> = self.segments.lock().keys().copied().collect();
+        let bases = self.base_offsets();
         let count = self.expired(retention, &bases);
         let before = match bases.get(count) {
             Some(first) => *first,
@@ -469,10 +469,14 @@ impl Inner {
         Ok(())
     }
 
+    /// The first offset of each segment, in order.
+    pub(super) fn base_offsets(&self) -> Vec<u64> {
+        self.segments.lock().keys().copied().collect()
+    }
+
     /// What is known of each segment.
     pub(super) fn all_facts(&self) -> Vec<Result<SegmentFacts>> {
-        let bases: Vec<_> = self.segments.lock().keys().copied().collect();
-        bases.iter().map(|base_offset| self.facts(*base_offset)).collect()
+        self.base_offsets().into_iter().map(|base_offset| self.facts(base_offset)).collect()
     }
 
     /// Brings everything to the disk, and completes the segments that are full.
@@ -506,12 +510,11 @@ impl Inner {
         let _ = self.sync();
         // Nothing can be deleted from a partition that was closed or has failed.
         self.check().ok()?;
-        let slots: Vec<_> = self.segments.lock().iter().map(|(base_offset, slot)| (*base_offset, slot.name)).collect();
-        let ((_, name), bases) = (*slots.first()?, slots.iter().map(|(base_offset, _)| *base_offset));
-        let age = self.log_time().saturating_sub(self.facts_from(&bases.collect::<Vec<_>>())?.last_append);
+        let (bases, names): (Vec<_>, Vec<_>) = self.segments.lock().iter().map(|(base, slot)| (*base, slot.name)).unzip();
+        let age = self.log_time().saturating_sub(self.facts_from(&bases)?.last_append);
         let is_old = || Duration::from_secs(age.into()) >= self.settings.lock().segment_age_max;
-        let next = match slots.get(1) {
-            Some((second, _)) => Some(*second).filter(|_| name.is_complete()),
+        let next = match bases.get(1) {
+            Some(second) => names[0].is_complete().then_some(*second),
             // No append has come that would have begun the next one.
             None => Some(self.end.get()).filter(|end| *end > self.start() && is_old()),
         };
