@@ -226,10 +226,10 @@ impl Reader {
     fn visible_end(&self) -> Result<u64> {
         let inner = &*self.inner;
         inner.refresh()?;
-        if self.level == Durability::Written {
-            return Ok(inner.end.get().min(self.until));
-        }
         let end = inner.end.get().min(self.until);
+        if self.level == Durability::Written {
+            return Ok(end);
+        }
         if inner.durable.get() <= self.position && self.position < end && inner.shared.lock.is_some() {
             // It is out of range if the log was truncated meanwhile.
             let Some(()) = unless(ErrorKind::OutOfRange, inner.sync_to(end))? else { return self.visible_end() };
@@ -281,29 +281,7 @@ impl Reader {
             let is_new = place.is_none();
             let (segment, frames) = match &mut place {
                 Some(place) => place,
-                None => {
-                    // Read first, so that a purge that comes now is noticed.
-                    let purges_now = inner.purges.load(Ordering::Acquire);
-                    let segment = inner.segment_of(self.position)?;
-                    if segment.purge > inner.purges.load(Ordering::Acquire) {
-                        // Another process has put this file in place since this one has looked at the state.
-                        bail!(NotFound, "the file was replaced");
-                    }
-                    match self.purges {
-                        Some(purges) if segment.purge > purges && self.position < inner.purged_to.load(Ordering::Acquire) => {
-                            let message =
-                                format!("offset {}: this reader has missed tombstones, which were removed", self.position);
-                            bail!(OutOfRange, "{message}. Read again from the start of the log");
-                        }
-                        Some(_) => {}
-                        None => purges = Some(purges_now.max(segment.purge)),
-                    }
-                    let frames = Frames::new(segment.position_of(self.position)?);
-                    if Arc::weak_count(&self.place) == 0 {
-                        inner.shared.add_reader(&self.place);
-                    }
-                    place.insert((segment, frames))
-                }
+                None => place.insert(self.find_place(&mut purges)?),
             };
             match frames.records(segment, self.position..end.min(log_end), &inner.id)? {
                 Some(records) => {
@@ -319,6 +297,28 @@ impl Reader {
             }
         }
         Ok(None)
+    }
+
+    /// Opens the segment with the position. If the reader has returned no record yet, `purges` is set to the present count.
+    fn find_place(&self, purges: &mut Option<u32>) -> Result<(Arc<Segment>, Frames)> {
+        let (inner, offset) = (&*self.inner, self.position);
+        // Read first, so that a purge that comes now is noticed.
+        let purges_now = inner.purges.load(Ordering::Acquire);
+        let segment = inner.segment_of(offset)?;
+        if segment.purge > inner.purges.load(Ordering::Acquire) {
+            // Another process has put this file in place since this one has looked at the state.
+            bail!(NotFound, "the file was replaced");
+        }
+        if self.purges.is_some_and(|purges| segment.purge > purges) && offset < inner.purged_to.load(Ordering::Acquire) {
+            let message = format!("offset {offset}: this reader has missed tombstones, which were removed");
+            bail!(OutOfRange, "{message}. Read again from the start of the log");
+        }
+        *purges = self.purges.or(Some(purges_now.max(segment.purge)));
+        let frames = Frames::new(segment.position_of(offset)?);
+        if Arc::weak_count(&self.place) == 0 {
+            inner.shared.add_reader(&self.place);
+        }
+        Ok((segment, frames))
     }
 }
 
