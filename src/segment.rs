@@ -474,14 +474,11 @@ impl Segment {
         self.reserve_no_more();
         let end = self.end();
         let index = self.index.read();
-        let mut bytes = Vec::with_capacity(index.entries.len() + FOOTER_LEN as usize);
-        bytes.extend_from_slice(&index.entries);
-        let numbers = [end, index.from, self.last_append(), crc32fast::hash(&bytes)].map(u32::to_le_bytes).concat();
-        drop(index);
+        let numbers = [end, index.from, self.last_append(), crc32fast::hash(&index.entries)].map(u32::to_le_bytes).concat();
         let (next_offset, max_timestamp) = (self.next_offset().to_le_bytes(), self.max_timestamp().as_millis().to_le_bytes());
         let footer = [&FOOTER_MAGIC[..], &next_offset, &max_timestamp, &numbers[..]].concat();
-        bytes.extend_from_slice(&footer);
-        bytes.extend_from_slice(&self.footer_crc(&footer).to_le_bytes());
+        let bytes = [&index.entries[..], &footer, &self.footer_crc(&footer).to_le_bytes()].concat();
+        drop(index);
         // If the disk is full, the file ends behind its last batch, and the next open reads all batches.
         let has_space = self.file.write_at(&bytes, end.into()).is_ok();
         self.file.truncate(u64::from(end) + if has_space { bytes.len() as u64 } else { 0 })
@@ -550,14 +547,12 @@ impl Segment {
             self.begin_at(mark, len)?;
         }
         let mut frames = Frames::new(self.end());
-        loop {
-            let position = frames.position;
-            let Some(frame) = frames.next(self, len)? else { break };
+        while let Some(frame) = frames.next(self, len)? {
             let batch = frames.batch();
             if batch.base_offset() != self.next_offset() || batch.next_offset() > limit {
                 break;
             }
-            self.add(batch, frame.time, position, frames.position);
+            self.add(batch, frame.time, frames.batch_position(), frames.position);
             self.set_synced(frame.synced);
         }
         self.found_end.store(self.end(), Ordering::Release);
