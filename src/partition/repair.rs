@@ -111,13 +111,12 @@ fn repair(from: Arc<dyn Directory>, to: Arc<dyn Directory>) -> Result<Vec<Range<
     // An empty file of this name is damage, so nobody opens the copy before it is complete.
     to.create(&UNFINISHED.to_string())?;
     to.sync()?;
-    let copy = Copy { directory: to, segment: None, is_full: true };
-    let mut survey = Survey { end: log.inner.sound_end()?, copy: Some(copy), ..Survey::default() };
+    let mut copy = Copy { directory: to, segment: None, is_full: true };
+    let mut survey = Survey { end: log.inner.sound_end()?, copy: Some(&mut copy), ..Survey::default() };
     survey.read(&from)?;
-    if let Some(copy) = survey.copy {
-        copy.finish(survey.start)?;
-    }
-    Ok(survey.lost)
+    let Survey { start, lost, .. } = survey;
+    copy.finish(start)?;
+    Ok(lost)
 }
 
 impl Inner {
@@ -139,7 +138,7 @@ impl Inner {
 
 /// Reads all files of a log in the order of their offsets, and goes on behind damage.
 #[derive(Default)]
-struct Survey {
+struct Survey<'a> {
     /// Where the log ends. `None`: it ends before damage, so everything good that follows belongs to it as well.
     end: Option<u64>,
     /// The offset of the first record that is not deleted.
@@ -150,10 +149,10 @@ struct Survey {
     damage: Vec<Damage>,
     lost: Vec<Range<u64>>,
     /// Where all good batches go.
-    copy: Option<Copy>,
+    copy: Option<&'a mut Copy>,
 }
 
-impl Survey {
+impl Survey<'_> {
     fn read(&mut self, directory: &Arc<dyn Directory>) -> Result<()> {
         // The sequence and the first offset of the last segment.
         let mut last = None;
