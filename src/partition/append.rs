@@ -338,9 +338,8 @@ impl Inner {
             return Ok(None);
         }
         let active = writer.tails.last().expect("there is room in it");
-        active
-            .append(&mut writer.window, framed, time.unwrap_or(writer.time))
-            .map_err(|error| self.fail_unless_refused(error))?;
+        let time = time.unwrap_or(writer.time);
+        active.append(&mut writer.window, framed, time).map_err(|error| self.fail_unless_refused(error))?;
         (writer.last_batch, writer.position) = (writer.position, active.end());
         Ok(Some(active.next_offset()))
     }
@@ -403,8 +402,7 @@ impl Inner {
             }
             self.open_last(writer)?;
             // Only now it is known how old the segment is.
-            let time_of_day = writer.time_of_day;
-            self.look_at_clock(writer, time_of_day);
+            self.look_at_clock(writer, writer.time_of_day);
         }
         self.create_state(writer)?;
         let segment_bytes_max = u32::try_from(self.settings.lock().segment_bytes_max).expect("it was checked");
@@ -437,11 +435,8 @@ impl Inner {
         };
         let step = (grown / 2).next_power_of_two().clamp(PAGE_LEN, step_max);
         let needed = writer.position + len;
-        let mut reserved = if needed > writer.reserved {
-            needed.next_multiple_of(step).min(segment_bytes_max).max(needed).next_multiple_of(PAGE_LEN)
-        } else {
-            writer.reserved
-        };
+        let next_step = needed.next_multiple_of(step).min(segment_bytes_max).max(needed).next_multiple_of(PAGE_LEN);
+        let mut reserved = if needed > writer.reserved { next_step } else { writer.reserved };
         let growth = (reserved - writer.reserved).into();
         if !self.shared.take_space(growth) {
             return Ok(Some(Lack::Space(growth)));
