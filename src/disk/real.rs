@@ -5,11 +5,9 @@ use crate::{Error, ErrorKind, Result};
 use rustix::fs::{AtFlags, Dir, FlockOperation, Mode, OFlags, Stat, flock};
 use rustix::io::{Errno, retry_on_intr as retry};
 use rustix::process::{Resource, geteuid, getrlimit};
-use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
@@ -152,6 +150,19 @@ impl RealDirectory {
         let owner = rustix::fs::statat(&self.top, &self.relative, AtFlags::empty())?;
         give_to(&owner, created)
     }
+
+    /// The error that says who has locked this directory.
+    fn locked(&self) -> Error {
+        let holder = self.open_file(LOCK_NAME, OFlags::RDONLY).and_then(io::read_to_string).unwrap_or_default();
+        let holder = match holder.trim().parse::<i32>().ok().and_then(rustix::process::Pid::from_raw) {
+            None => "another process".to_owned(),
+            Some(pid) if rustix::process::test_kill_process(pid) == Err(Errno::SRCH) => {
+                format!("a child of process {pid}, which has ended, or by process {pid} of another container")
+            }
+            Some(pid) => format!("process {pid}"),
+        };
+        Error::new(ErrorKind::Locked, format!("{} is in use by {holder}", self.path.display()))
+    }
 }
 
 fn open_directory(parent: impl AsFd, path: &Path) -> rustix::io::Result<OwnedFd> {
@@ -172,15 +183,14 @@ fn give_to(owner: &Stat, file: impl AsFd) -> io::Result<()> {
 #[cold]
 fn failed(path: &Path, error: impl Into<io::Error>) -> Error {
     let mut error = error.into();
-    if error.kind() == io::ErrorKind::PermissionDenied {
-        // The innermost place that can be seen is the one that permits nothing.
-        let place = path.ancestors().find_map(|place| Some((place, fs::metadata(place).ok()?)));
-        if let Some((place, metadata)) = place {
-            let (owner, mode, own) = (user(metadata.uid()), metadata.mode() & 0o7777, user(geteuid().as_raw()));
-            let place = place.display();
-            let message = format!("{error}. {place} belongs to {owner} and has mode {mode:o}. This process runs as {own}");
-            error = io::Error::new(error.kind(), message);
-        }
+    // The innermost place that can be seen is the one that permits nothing.
+    if error.kind() == io::ErrorKind::PermissionDenied
+        && let Some((place, metadata)) = path.ancestors().find_map(|place| Some((place, fs::metadata(place).ok()?)))
+    {
+        let (owner, mode, own) = (user(metadata.uid()), metadata.mode() & 0o7777, user(geteuid().as_raw()));
+        let place = place.display();
+        let message = format!("{error}. {place} belongs to {owner} and has mode {mode:o}. This process runs as {own}");
+        error = io::Error::new(error.kind(), message);
     }
     Error::from(error).at(path.display())
 }
@@ -188,11 +198,9 @@ fn failed(path: &Path, error: impl Into<io::Error>) -> Error {
 /// The name of a user, if it is known.
 fn user(id: u32) -> String {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let name = users.lines().find_map(|line| {
-        let mut fields = line.split(':');
-        let name = fields.next()?;
-        (fields.nth(1)?.parse() == Ok(id)).then_some(name)
-    });
+    // Each line begins with `name:password:id`.
+    let has_id = |line: &&str| line.split(':').nth(2).is_some_and(|field| field.parse() == Ok(id));
+    let name = users.lines().find(has_id).and_then(|line| line.split(':').next());
     name.map_or_else(|| format!("user {id}"), |name| format!("{name} (user {id})"))
 }
 
@@ -202,12 +210,9 @@ impl Directory for RealDirectory {
     }
 
     fn names(&self) -> Result<Vec<String>> {
-        let list = || {
-            let names = Dir::new(open_directory(&self.top, &self.relative)?)?
-                .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
-            names.collect::<io::Result<Vec<String>>>()
-        };
-        let mut names = list().map_err(|error| failed(&self.path, error))?;
+        let list = |entries: Dir| entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect();
+        let names = open_directory(&self.top, &self.relative).and_then(Dir::new).and_then(list);
+        let mut names: Vec<String> = names.map_err(|error| failed(&self.path, error))?;
         names.retain(|name| ![".", "..", LOCK_NAME].contains(&&**name));
         Ok(names)
     }
@@ -273,7 +278,7 @@ impl Directory for RealDirectory {
     }
 
     fn remove_directory(&self, name: &str) -> Result<()> {
-        self.named(name, remove_all(&self.top, &self.relative.join(name)))
+        self.named(name, remove_all(&self.top, self.relative.join(name).as_path()))
     }
 
     fn lock(&self) -> Result<Lock> {
@@ -304,22 +309,8 @@ impl Directory for RealDirectory {
     }
 }
 
-impl RealDirectory {
-    fn locked(&self) -> Error {
-        let holder = self.open_file(LOCK_NAME, OFlags::RDONLY).and_then(io::read_to_string).unwrap_or_default();
-        let holder = match holder.trim().parse::<i32>().ok().and_then(rustix::process::Pid::from_raw) {
-            None => "another process".to_owned(),
-            Some(pid) if rustix::process::test_kill_process(pid) == Err(Errno::SRCH) => {
-                format!("a child of process {pid}, which has ended, or by process {pid} of another container")
-            }
-            Some(pid) => format!("process {pid}"),
-        };
-        Error::new(ErrorKind::Locked, format!("{} is in use by {holder}", self.path.display()))
-    }
-}
-
 /// Removes a file, or a directory with everything in it. Links are removed and not followed.
-fn remove_all(parent: &OwnedFd, name: &Path) -> rustix::io::Result<()> {
+fn remove_all(parent: &OwnedFd, name: impl rustix::path::Arg + Copy) -> rustix::io::Result<()> {
     match rustix::fs::unlinkat(parent, name, AtFlags::empty()) {
         // Linux says that it is a directory, other systems that it is not permitted.
         Err(Errno::ISDIR | Errno::PERM) => {}
@@ -329,9 +320,8 @@ fn remove_all(parent: &OwnedFd, name: &Path) -> rustix::io::Result<()> {
     let directory = retry(|| rustix::fs::openat(parent, name, flags, Mode::empty()))?;
     for entry in Dir::read_from(&directory)? {
         let entry = entry?;
-        let name = Path::new(OsStr::from_bytes(entry.file_name().to_bytes()));
-        if name != Path::new(".") && name != Path::new("..") {
-            remove_all(&directory, name)?;
+        if ![c".", c".."].contains(&entry.file_name()) {
+            remove_all(&directory, entry.file_name())?;
         }
     }
     rustix::fs::unlinkat(parent, name, AtFlags::REMOVEDIR)
