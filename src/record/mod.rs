@@ -286,11 +286,8 @@ impl Records {
 
     /// The length of the records in their batches.
     pub(crate) fn bytes_len(&self) -> usize {
-        let len = |chunk: &Chunk| match chunk.entries() {
-            [] => 0,
-            [first, ..] => chunk.entries()[chunk.range.len() - 1].value.end() - first.key.start(),
-        };
-        self.chunks.iter().map(len).sum()
+        let len = |entries: &[Entry]| Some(entries.last()?.value.end() - entries.first()?.key.start());
+        self.chunks.iter().map(Chunk::entries).filter_map(len).sum()
     }
 
     /// The offset at which reading goes on in the last partition. It is behind records that were removed, too.
