@@ -184,7 +184,9 @@ impl Survey<'_> {
             if self.place.is_none() || base_offset.is_none_or(|base_offset| base_offset <= self.next_offset) {
                 self.place = Some((name, HEADER_LEN));
             }
-            last = Some((sequence, base_offset.unwrap_or(self.next_offset)));
+            // The offset never goes back. Otherwise complete files would be read again and again.
+            let least = last.map_or(0, |(_, offset)| offset);
+            last = Some((sequence, base_offset.unwrap_or(self.next_offset).max(least)));
             // A complete file can be emptied before it is deleted. If its records are missing, that is found without the header.
             let is_deleted = name.is_complete() && segment.file_len()? == 0;
             let header_damage = header_damage.filter(|_| !is_deleted);
@@ -345,6 +347,24 @@ mod tests {
         let copy = SimDisk::new(2);
         assert_eq!(repair(disk.root(), copy.root())?, []);
         assert_eq!(options().open_in(copy.root())?.log_end_offset(), 150);
+        Ok(())
+    }
+
+    /// The tail does not say where it begins, and the last good batch lies before the last complete file.
+    #[test]
+    fn a_log_whose_last_files_have_no_good_batch_is_read_once() -> Result<()> {
+        let (disk, log) = log();
+        log.close()?;
+        let root = disk.root();
+        let mut names: Vec<_> = root.names()?.iter().filter_map(|name| Name::parse(name)).collect();
+        names.sort_by_key(|name| name.order());
+        let [.., first @ Name::Complete(first_lost), second, tail] = names[..] else { panic!("{names:?}") };
+        for (name, len) in [(first, HEADER_LEN), (second, HEADER_LEN), (tail, 0)] {
+            root.open(&name.to_string())?.truncate(len.into())?;
+        }
+        assert_eq!(options().open_with(disk.root(), None)?.verify()?.len(), 2);
+        let lost = repair(disk.root(), SimDisk::new(2).root())?;
+        assert_eq!((lost.len(), &lost[0]), (1, &(first_lost..300)));
         Ok(())
     }
 
