@@ -329,14 +329,15 @@ impl Partition {
     pub fn poll_readable(&self, offset: u64, level: Durability, waker: &Waker) -> Result<bool> {
         let inner = &*self.inner;
         inner.refresh()?;
-        let is_there = inner.end.reached(offset + 1, waker) || {
+        let next_offset = offset.saturating_add(1);
+        let is_there = inner.end.reached(next_offset, waker) || {
             // An append looks for waiters when it has released this lock. So it finds this one, or its record is seen here.
             drop(inner.writer.lock());
             inner.end.get() > offset
         };
         inner.check()?;
         if inner.shared.lock.is_none() {
-            let is_readable = is_there && (level == Durability::Written || inner.durable.reached(offset + 1, waker));
+            let is_readable = is_there && (level == Durability::Written || inner.durable.reached(next_offset, waker));
             if !is_readable {
                 inner.schedule(FOLLOW_DELAY);
             }
@@ -345,7 +346,7 @@ impl Partition {
         if !is_there || level == Durability::Written {
             return Ok(is_there);
         }
-        inner.wait_durable(&Appended { next_offset: offset + 1, ..self.all_appended() }, Some(waker))
+        inner.wait_durable(&Appended { next_offset, ..self.all_appended() }, Some(waker))
     }
 
     /// Takes back a waker that [`Partition::poll_readable`] has got.

@@ -441,6 +441,15 @@ mod tests {
     use crate::disk::{Fault, Operation, SimDisk};
     use crate::{Maintenance, Record};
 
+    #[test]
+    fn the_largest_offset_is_not_readable() -> Result<()> {
+        let log = Partition::options().maintenance(Maintenance::Manual).open_in(SimDisk::new(1).root())?;
+        for level in [Durability::Written, Durability::Durable] {
+            assert!(!log.poll_readable(u64::MAX, level, std::task::Waker::noop())?);
+        }
+        Ok(())
+    }
+
     /// The reader has the lost record in its memory, and another one gets its offset.
     #[test]
     fn other_processes_forget_what_a_failed_sync_has_lost() -> Result<()> {
