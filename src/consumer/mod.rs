@@ -567,6 +567,9 @@ impl Consumer {
         // If a log was truncated or deleted, the next poll says so. The others are committed all the same.
         let is_wanted = |assigned: &Assigned| is_wanted(assigned) && assigned.log.is_some() && !assigned.is_cut();
         let wanted: Vec<_> = (0..self.partitions.len()).filter(|index| is_wanted(&self.partitions[*index])).collect();
+        if wanted.is_empty() {
+            return Ok(Receipt::done(Ok(())));
+        }
         let position = |index: &usize| (self.partitions[*index].partition.clone(), self.partitions[*index].position.into());
         let keys = self.note_commits(wanted.iter().map(position).collect())?;
         // Also if it cannot be stored now: it counts, and the next commit stores it.
