@@ -298,8 +298,8 @@ impl Inner {
     /// Writes the index of a segment, and notes what has become of the file.
     fn seal(&self, segment: &Segment, seal: impl FnOnce(&Segment) -> Result<()>) -> Result<()> {
         let len = seal(segment).and_then(|()| segment.file_len()).map_err(|error| self.fail(error))?;
-        // Nobody has counted the index.
-        self.shared.disk_bytes.fetch_add((len - segment.end()).into(), Ordering::Relaxed);
+        // Nobody has counted the index. On a full disk there is none, and the file may end before the padding of its last batch.
+        self.shared.disk_bytes.fetch_add(len.saturating_sub(segment.end()).into(), Ordering::Relaxed);
         self.note_name(segment);
         Ok(())
     }
