@@ -173,6 +173,9 @@ fn other_directories_are_refused() {
         assert_eq!(disk.files().len(), 1, "nothing was changed");
     }
     let disk = SimDisk::new(1);
+    disk.root().create("manifest").unwrap();
+    assert_eq!(kind(Partition::options().open_in(disk.root())), ErrorKind::Unsupported);
+    let disk = SimDisk::new(1);
     Partition::options().open_in(disk.root()).unwrap().append([Record::new("x")]).wait().unwrap();
     let error = open(&disk.after_kill()).unwrap_err();
     assert!(error.kind() == ErrorKind::InvalidInput && error.to_string().contains("single partition"), "{error}");
