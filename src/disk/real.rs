@@ -39,7 +39,7 @@ pub enum WriteMode {
 /// A directory of the operating system.
 ///
 /// It is opened once. Everything in it is found through this handle, so it may be moved while it is in use, and no record goes to another
-/// directory that gets its old name.
+/// directory that gets its old name. The directories in it have to stay where they are: if one is moved, its open files cannot be synced.
 ///
 /// If root runs the program, new files belong to the owner of the directory, who has to open them later.
 ///
@@ -139,7 +139,14 @@ impl RealDirectory {
     fn opened(&self, name: &str, file: io::Result<fs::File>, is_writable: bool) -> Result<Arc<dyn File>> {
         let file = self.named(name, file)?;
         let len_max = is_writable.then(|| getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX));
-        Ok(Arc::new(RealFile { file, path: self.path.join(name), write_mode: self.write_mode, len_max }))
+        let is_inner = self.relative != Path::new(".");
+        let directory_inode = self.named(name, (is_writable && is_inner).then(|| self.inode()).transpose())?;
+        Ok(Arc::new(RealFile { file, path: self.path.join(name), directory: self.clone(), directory_inode, len_max }))
+    }
+
+    /// The number of the directory that has this place now. On some file systems it stays the same only while a file in it is open.
+    fn inode(&self) -> rustix::io::Result<u64> {
+        rustix::fs::statat(&self.top, &self.relative, AtFlags::empty()).map(|facts| facts.st_ino)
     }
 
     /// Gives something to the owner of this directory if root has created it.
@@ -331,7 +338,9 @@ fn remove_all(parent: &OwnedFd, name: impl rustix::path::Arg + Copy) -> rustix::
 struct RealFile {
     file: fs::File,
     path: PathBuf,
-    write_mode: WriteMode,
+    directory: RealDirectory,
+    /// [`RealDirectory::inode`] when the file was opened. `None`: it does not matter where the directory is.
+    directory_inode: Option<u64>,
     /// The length up to which the process may write. The system ends a process that tries to write more. `None`: not at all, because the
     /// file was opened for reading.
     len_max: Option<u64>,
@@ -422,7 +431,7 @@ impl File for RealFile {
     fn mappable(&self) -> Option<BorrowedFd<'_>> {
         // Copy-on-write file systems need new space when a page is changed, and may have none. Network file systems can lose their server. Both
         // would end the process.
-        let can_be_mapped = match self.write_mode {
+        let can_be_mapped = match self.directory.write_mode {
             WriteMode::Mapped => true,
             WriteMode::SystemCalls => false,
             #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
@@ -450,6 +459,11 @@ impl File for RealFile {
         self.file.sync_data().map_err(|error| self.failed(error))?;
         if self.name_count().map_err(|error| self.failed(error))? == 0 {
             return Err(self.failed(io::Error::new(io::ErrorKind::NotFound, "the file was deleted while it was in use")));
+        }
+        if self.directory_inode.is_some_and(|inode| self.directory.inode() != Ok(inode)) {
+            // Nobody would find the file any more.
+            let message = format!("{} was moved or replaced while it was in use", self.directory.path.display());
+            return Err(self.failed(io::Error::new(io::ErrorKind::NotFound, message)));
         }
         Ok(())
     }

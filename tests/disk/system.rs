@@ -5,7 +5,7 @@ use crate::support::loop_disk::{LoopDisk, write_mapped};
 use crate::support::process::{alone, in_a_child, is_root};
 use crate::support::{TempDir, skip};
 use annals::disk::{Directory, RealDirectory, WriteMode};
-use annals::{Durability, ErrorKind, Maintenance, Partition, Record};
+use annals::{Broker, Durability, ErrorKind, Maintenance, Partition, Record, TopicOptions};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -30,6 +30,22 @@ fn a_moved_directory_keeps_its_files() {
     // After a deletion nothing can be stored any more.
     fs::remove_dir_all(place.join("moved")).unwrap();
     assert_eq!(inner.create("other").unwrap_err().kind(), ErrorKind::NotFound);
+}
+
+#[test]
+fn no_record_is_acknowledged_in_a_topic_that_was_moved_away() {
+    for (moved, is_replaced) in [("orders", false), ("orders", true), ("orders/0", false), ("orders/0", true)] {
+        let place = TempDir::new();
+        let broker = Broker::open(place.join("data")).unwrap();
+        let log = broker.create_topic("orders", TopicOptions::new()).unwrap().partition(0).unwrap();
+        log.append([Record::new("found")]).wait().unwrap();
+        fs::rename(place.join("data").join(moved), place.join("elsewhere")).unwrap();
+        if is_replaced {
+            fs::create_dir_all(place.join("data/orders/0")).unwrap();
+        }
+        let error = log.append([Record::new("lost")]).wait().unwrap_err();
+        assert!(error.to_string().contains("orders/0 was moved or replaced"), "{error}");
+    }
 }
 
 #[test]
