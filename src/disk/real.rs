@@ -270,6 +270,13 @@ impl Directory for RealDirectory {
     fn open_directory(&self, name: &str) -> Result<Arc<dyn Directory>> {
         let (top, relative, path) = (self.top.clone(), self.relative.join(name), self.path.join(name));
         self.named(name, open_directory(&top, &relative))?;
+        // Some file systems ignore case. There, `Orders` must not become a second writer of the topic `orders`.
+        let lower = name.to_ascii_lowercase();
+        let other_case = if lower == name { name.to_ascii_uppercase() } else { lower };
+        let has_other_case = other_case != name && open_directory(&top, &self.relative.join(other_case)).is_ok();
+        if has_other_case && !self.names()?.iter().any(|other| other == name) {
+            return Err(failed(&path, Errno::NOENT));
+        }
         Ok(Arc::new(Self { top, relative, path, write_mode: self.write_mode }))
     }
 
