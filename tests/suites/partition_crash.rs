@@ -152,6 +152,7 @@ impl Model {
         })
         .unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(expected as usize, end);
+        assert_eq!(log.offset_for_time(time).unwrap_or_else(|error| panic!("{error}")), found_time);
         self.forget_from(end);
         (self.durable, self.written, self.start, self.truncation, self.deletion) = (end, end, start, None, None);
     }
