@@ -19,9 +19,21 @@ struct Partition {
     values: Vec<u64>,
     /// A power cut must not take away the records before this offset: they were acknowledged, or a consumer has seen them.
     durable: usize,
+    /// A killed process must not take away the records before this offset.
+    written: usize,
     /// The last commit, and the last one that was acknowledged.
     committed: Option<u64>,
     committed_durably: Option<u64>,
+}
+
+impl Partition {
+    /// Notes that the records before `end` have this level.
+    fn acknowledge(&mut self, end: usize, level: Durability) {
+        self.written = self.written.max(end);
+        if level == Durability::Durable {
+            self.durable = self.durable.max(end);
+        }
+    }
 }
 
 #[derive(Clone, Default)]
@@ -87,10 +99,7 @@ impl Model {
                 55..65 if !receipts.is_empty() => {
                     let (partition, offset, receipt) = receipts.swap_remove(random.usize(..receipts.len()));
                     assert_eq!(receipt.wait()?.offset() as usize, offset);
-                    if durability == Durability::Durable {
-                        let partition = self.partition(&partition);
-                        partition.durable = partition.durable.max(offset + 1);
-                    }
+                    self.partition(&partition).acknowledge(offset + 1, durability);
                 }
                 65..68 => {
                     while let Err(error) = producer.flush().wait() {
@@ -99,11 +108,9 @@ impl Model {
                             return Err(error);
                         }
                     }
-                    if durability == Durability::Durable {
-                        for partition in &sent {
-                            let partition = self.partition(partition);
-                            partition.durable = partition.values.len();
-                        }
+                    for partition in &sent {
+                        let partition = self.partition(partition);
+                        partition.acknowledge(partition.values.len(), durability);
                     }
                 }
                 68..75 => {
@@ -132,9 +139,7 @@ impl Model {
             let value = u64::from_le_bytes(record.value()[..8].try_into().unwrap());
             assert_eq!(value, partition.values[record.offset() as usize]);
             assert!(partition.committed_durably.unwrap_or(0) <= record.offset(), "a committed record came again");
-            if read_level == Durability::Durable {
-                partition.durable = partition.durable.max(record.offset() as usize + 1);
-            }
+            partition.acknowledge(record.offset() as usize + 1, read_level);
         }
         if random.bool() {
             let positions: Vec<_> = member.assignment().into_iter().map(|p| (p.clone(), member.position(p).unwrap())).collect();
@@ -152,8 +157,8 @@ impl Model {
         Ok(())
     }
 
-    /// Compares the broker with the model, and takes over what was not certain.
-    fn check(&mut self, broker: &Broker) -> Result<()> {
+    /// Compares the broker with the model, and takes over what was not certain. The records of the `level` have to be there.
+    fn check(&mut self, broker: &Broker, level: Durability) -> Result<()> {
         if let Some((name, states)) = self.change.take() {
             let count = broker.topic(&name).map_or(0, |topic| topic.partition_count() as usize);
             let state = states
@@ -178,7 +183,10 @@ impl Model {
             for (number, partition) in partitions.iter_mut().enumerate() {
                 let log = topic.partition(number as u32)?;
                 let end = log.log_end_offset() as usize;
-                assert!(end >= partition.durable, "{} records were durable, {end} are there", partition.durable);
+                let least =
+                    if level == Durability::Written { partition.written.max(partition.durable) } else { partition.durable };
+                assert!(end >= least, "{least} records were {level:?}, {end} are there");
+                partition.written = end;
                 let mut values = Vec::new();
                 read(&log, 0, |record| values.push(u64::from_le_bytes(record.value()[..8].try_into().unwrap())))?;
                 assert_eq!(values, partition.values[..end]);
@@ -199,8 +207,9 @@ fn open(disk: &SimDisk, clock: &Clock) -> Result<Broker> {
     Broker::options().maintenance(Maintenance::Manual).clock(clock.clone()).open_in(disk.root())
 }
 
-fn crash(disk: &SimDisk, random: &mut Rng) -> SimDisk {
-    if random.u8(..) < 50 { disk.after_kill() } else { disk.after_power_cut() }
+/// A disk as it may be found after a crash, and the level of the records that survive this.
+fn crash(disk: &SimDisk, random: &mut Rng) -> (SimDisk, Durability) {
+    if random.u8(..) < 50 { (disk.after_kill(), Durability::Written) } else { (disk.after_power_cut(), Durability::Durable) }
 }
 
 /// Fails unless the error comes from the simulated disk.
@@ -218,34 +227,40 @@ fn run(seed: u64) -> u64 {
         if random.bool() {
             disk.stop_after(random.u64(..600));
         }
-        if random.u8(..4) == 0 {
+        let sync_fails = random.u8(..4) == 0;
+        if sync_fails {
             let operation = if random.bool() { Operation::Sync } else { Operation::SyncDirectory };
             disk.inject(Fault::new(operation).after(random.u64(..60)));
         }
+        let mut is_checked = false;
         let result = open(&disk, &clock).and_then(|broker| {
-            model.check(&broker)?;
+            model.check(&broker, Durability::Durable)?;
+            is_checked = true;
             model.work(&broker, &clock, random)?;
             if random.bool() { broker.close() } else { Ok(()) }
         });
         result.unwrap_or_else(|error| assert_expected(&error));
         // Several ways in which the same moment can end. The broker goes on from the last.
         for _ in 0..6 {
-            let mut next = crash(&disk, random);
+            let (mut next, mut level) = crash(&disk, random);
             if random.u8(..3) == 0 {
                 // The start is cut off as well.
                 next.stop_after(random.u64(..60));
                 open(&next, &clock).map_or_else(|error| assert_expected(&error), drop);
-                next = crash(&next, random);
+                let (after, second_level) = crash(&next, random);
+                (next, level) = (after, level.max(second_level));
                 images += 1;
             }
             let mut after = model.clone();
             let broker = open(&next, &clock).unwrap_or_else(|error| panic!("{error}"));
-            after.check(&broker).unwrap_or_else(|error| panic!("{error}"));
+            // A failed sync can take back what was only written, and so can a power cut that the model has not heard of.
+            let level = if sync_fails || !is_checked { Durability::Durable } else { level };
+            after.check(&broker, level).unwrap_or_else(|error| panic!("{error}"));
             let is_rest = |(path, _): &(String, u64)| path[1..].starts_with("~topic");
             assert!(!next.files().iter().any(is_rest), "a deleted topic has left files");
             images += 1;
         }
-        disk = crash(&disk, random);
+        disk = crash(&disk, random).0;
     }
     images
 }
