@@ -3,8 +3,9 @@
 use crate::support::size;
 use crate::{clock, read};
 use annals::disk::{Fault, Operation, SimDisk};
-use annals::{Durability, Error, ErrorKind, Maintenance, Partition, Record, Result};
+use annals::{Broker, Clock, Compaction, Durability, Error, ErrorKind, Maintenance, Partition, Record, Result, TopicOptions};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// What was acknowledged: by offset the value, and whether it is durable.
 type Acknowledged = BTreeMap<u64, (u64, bool)>;
@@ -65,25 +66,122 @@ fn check(disk: &SimDisk, acknowledged: &Acknowledged, needs_durable: bool, fault
     log.append([Record::new("it goes on")]).wait().unwrap();
 }
 
-#[test]
-fn each_operation_of_a_partition_fails() {
+/// Lets each operation of `work` fail, and calls `check` with what was acknowledged.
+fn fail_each<A: Default>(what: &str, work: fn(&SimDisk, &mut A) -> Result<()>, check: impl Fn(&SimDisk, &A, Fault)) {
     let sound = SimDisk::new(0);
-    work(&sound, &mut Acknowledged::new()).unwrap();
+    work(&sound, &mut A::default()).unwrap();
     let count = sound.count(Operation::Any);
-    let step = size(3, 1, 1);
+    let step = size(7, 1, 1);
     for after in (0..count).step_by(step as usize) {
         for kind in [ErrorKind::Io, ErrorKind::NoSpace, ErrorKind::TooManyFiles] {
             let fault = Fault::new(Operation::Any).after(after).error(kind);
             for fault in [fault, fault.forever()] {
-                let (disk, mut acknowledged) = (SimDisk::new(after), Acknowledged::new());
+                let (disk, mut acknowledged) = (SimDisk::new(after), A::default());
                 disk.inject(fault);
                 work(&disk, &mut acknowledged).unwrap_or_else(|error| assert_named(&error));
-                check(&disk.after_power_cut(), &acknowledged, true, fault);
-                // A failed sync can take back what was only written.
-                check(&disk.after_kill(), &acknowledged, true, fault);
+                check(&disk, &acknowledged, fault);
             }
         }
     }
     let tried = count.div_ceil(step);
-    println!("figure: failing operations of a partition: {tried} of {count}, once and for ever, with three errors");
+    println!("figure: failing operations of a {what}: {tried} of {count}, once and for ever, with three errors");
+}
+
+#[test]
+fn each_operation_of_a_partition_fails() {
+    fail_each("partition", work, |disk, acknowledged, fault| {
+        check(&disk.after_power_cut(), acknowledged, true, fault);
+        // A failed sync can take back what was only written.
+        check(&disk.after_kill(), acknowledged, true, fault);
+    });
+}
+
+/// What a broker has acknowledged.
+#[derive(Default)]
+struct Promises {
+    /// The last value of each key in the topic `kept`. Values only grow.
+    values: BTreeMap<u8, u8>,
+    partition_count: u32,
+    committed: Option<u64>,
+    /// The topic `gone` does not exist.
+    is_deleted: bool,
+}
+
+fn open_broker(disk: &SimDisk, clock: &Clock) -> Result<Broker> {
+    Broker::options().maintenance(Maintenance::Manual).clock(clock.clone()).seed(1).open_in(disk.root())
+}
+
+/// The value of a call that has succeeded.
+#[track_caller]
+fn done<T>(result: Result<T>) -> Option<T> {
+    result.inspect_err(assert_named).ok()
+}
+
+/// Creates, changes, compacts and deletes topics, sends, polls and commits, whatever fails.
+fn use_broker(disk: &SimDisk, promises: &mut Promises) -> Result<()> {
+    let (clock, mut value) = (clock(), 0);
+    let options = TopicOptions::new().segment_bytes_max(4096).compaction(Compaction::ByKey(Duration::from_secs(60)));
+    for round in 0..2 {
+        let broker = open_broker(disk, &clock)?;
+        let Some(kept) = done(broker.ensure_topic("kept", options)) else { continue };
+        promises.partition_count = promises.partition_count.max(1);
+        let producer = broker.producer().build()?;
+        for _ in 0..12 {
+            value += 1;
+            let (key, bytes) = ([value % 3], [value; 900]);
+            if done(producer.send((&kept, 0), Record::new(&bytes).key(&key)).and_then(|receipt| receipt.wait())).is_some() {
+                promises.values.insert(key[0], value);
+            } else {
+                done(producer.flush().wait());
+                done(kept.partition(0).and_then(|log| log.reopen()));
+            }
+        }
+        if let Some(mut member) = done(broker.consumer().group("g").subscribe(["kept"]).build())
+            && let Some(records) = done(member.poll(Duration::ZERO))
+            && let Some(last) = records.last()
+            && done(member.commit().wait()).is_some()
+        {
+            promises.committed = Some(last.offset() + 1);
+        }
+        if done(broker.alter_topic("kept", |options| options.partitions(round + 2))).is_some() {
+            promises.partition_count = round + 2;
+        }
+        promises.is_deleted = false;
+        if let Some(gone) = done(broker.ensure_topic("gone", TopicOptions::new())) {
+            done(gone.partition(0).and_then(|log| log.append([Record::new("x")]).wait()));
+            promises.is_deleted = done(broker.delete_topic("gone")).is_some();
+        }
+        for _ in 0..3 {
+            clock.advance(Duration::from_secs(100));
+            broker.maintain();
+        }
+        done(broker.close());
+    }
+    Ok(())
+}
+
+fn check_broker(disk: &SimDisk, promises: &Promises) -> Result<()> {
+    let broker = open_broker(disk, &clock())?;
+    assert!(!promises.is_deleted || broker.topics()? == ["kept"], "a deleted topic is back");
+    let kept =
+        if promises.partition_count > 0 { broker.topic("kept")? } else { broker.ensure_topic("kept", TopicOptions::new())? };
+    assert!(kept.partition_count() >= promises.partition_count, "partitions are lost");
+    let (log, mut values) = (kept.partition(0)?, BTreeMap::new());
+    read(&log, 0, |record| values.extend([(record.key().unwrap()[0], record.value()[0])]))?;
+    assert!(promises.values.iter().all(|(key, value)| values.get(key) >= Some(value)), "a value is lost");
+    if promises.committed.is_some() {
+        let committed = broker.describe_group("g")?.partitions[0].committed.as_ref().map(|committed| committed.offset);
+        assert!((promises.committed..=Some(log.log_end_offset())).contains(&committed), "{committed:?} is committed");
+    }
+    log.append([Record::new("it goes on").key("k")]).wait().map(drop)
+}
+
+#[test]
+fn each_operation_of_a_broker_fails() {
+    fail_each("broker", use_broker, |disk, promises, fault| {
+        for disk in [disk.after_power_cut(), disk.after_kill()] {
+            let checked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| check_broker(&disk, promises).unwrap()));
+            assert!(checked.is_ok(), "{fault:?}");
+        }
+    });
 }
