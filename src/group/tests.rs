@@ -322,7 +322,11 @@ impl Model {
 /// SEMANTICS 29, 30, 34, 35, 39
 #[test]
 fn a_partition_has_one_owner_whoever_comes_and_goes() {
-    let count = std::env::var("SEEDS").map_or(500, |count| count.parse().unwrap());
+    let count = match std::env::var("ANNALS_PROOF").as_deref() {
+        Ok("full") => 100_000,
+        Ok("ci") => 5_000,
+        _ => 500,
+    };
     let mut moves = 0;
     for seed in 0..count {
         let run = || {
@@ -336,5 +340,5 @@ fn a_partition_has_one_owner_whoever_comes_and_goes() {
         };
         moves += std::panic::catch_unwind(run).unwrap_or_else(|_| panic!("seed {seed}"));
     }
-    println!("partitions got an owner {moves} times in {count} runs");
+    println!("figure: groups beside a model: {count} seeds, in which partitions got an owner {moves} times");
 }

@@ -110,28 +110,33 @@ fn a_flipped_bit_is_never_served() {
 /// While the mark is there, a file that is cut off is noticed wherever the cut is.
 #[test]
 fn a_short_file_is_noticed() {
+    let mut count = 0;
     for is_closed in [false, true] {
         let disk = sample(is_closed);
         for name in disk.root().names().unwrap() {
             let bytes = read_file(&disk, &name);
-            for len in (0..bytes.len()).step_by(size(97, 13, 1) as usize) {
+            for len in (0..bytes.len()).step_by(size(97, 1, 1) as usize) {
                 let result = read_all(&with_file(&disk, &name, &bytes[..len]));
                 assert!(is_damage(&result) || matches!(result, Ok(300)), "{name} with {len} bytes: {result:?}");
+                count += 1;
             }
         }
     }
+    println!("figure: files that were cut: {count} lengths");
 }
 
 #[test]
 fn a_missing_or_old_file_is_noticed() {
+    let mut count = 0;
     // With one segment, and with several.
     for end in [20, 300] {
         let disk = SimDisk::new(1);
-        for old_end in (0..end).step_by(size(31, 7, 1) as usize) {
+        for old_end in (0..end).step_by(size(31, 1, 1) as usize) {
             drop(fill(&disk, old_end));
             let (old, new) = (disk.after_kill(), disk.after_kill());
             drop(fill(&new, end));
-            let check = |name: &str, disk: SimDisk| {
+            let mut check = |name: &str, disk: SimDisk| {
+                count += 1;
                 let result = read_all(&disk);
                 assert!(is_damage(&result) || result.as_ref().is_ok_and(|found| *found == end), "{name}: {result:?}");
             };
@@ -145,6 +150,7 @@ fn a_missing_or_old_file_is_noticed() {
             }
         }
     }
+    println!("figure: files that are missing or from an older copy: {count}");
 }
 
 /// A missing file is noticed without the mark as well, unless it is the last segment.
