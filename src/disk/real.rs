@@ -146,7 +146,7 @@ impl RealDirectory {
 
     /// The number of the directory that has this place now. On some file systems it stays the same only while a file in it is open.
     fn inode(&self) -> rustix::io::Result<u64> {
-        rustix::fs::statat(&self.top, &self.relative, AtFlags::empty()).map(|facts| facts.st_ino)
+        retry(|| rustix::fs::statat(&self.top, &self.relative, AtFlags::empty())).map(|facts| facts.st_ino)
     }
 
     /// Gives something to the owner of this directory if root has created it.
@@ -467,11 +467,15 @@ impl File for RealFile {
         if self.name_count().map_err(|error| self.failed(error))? == 0 {
             return Err(self.failed(io::Error::new(io::ErrorKind::NotFound, "the file was deleted while it was in use")));
         }
-        if self.directory_inode.is_some_and(|inode| self.directory.inode() != Ok(inode)) {
+        let Some(inode) = self.directory_inode else { return Ok(()) };
+        match self.directory.inode() {
+            Ok(present) if present == inode => Ok(()),
             // Nobody would find the file any more.
-            let message = format!("{} was moved or replaced while it was in use", self.directory.path.display());
-            return Err(self.failed(io::Error::new(io::ErrorKind::NotFound, message)));
+            Ok(_) | Err(Errno::NOENT) => {
+                let message = format!("{} was moved or replaced while it was in use", self.directory.path.display());
+                Err(self.failed(io::Error::new(io::ErrorKind::NotFound, message)))
+            }
+            Err(error) => Err(failed(&self.directory.path, error)),
         }
-        Ok(())
     }
 }
