@@ -133,6 +133,20 @@ fn each_line_of_the_semantics_has_a_test() {
     assert!(missing.is_empty(), "no test names these lines of docs/semantics.md: {missing:?}");
 }
 
+/// Each signature in `docs/api.md` is that of a public function. The test does not check which type has the function.
+#[test]
+fn each_signature_of_the_api_page_is_in_the_source() {
+    // rustfmt breaks a long signature into lines, and adds a comma after the last parameter.
+    let compact = |text: &str| text.split_whitespace().collect::<String>().replace(",)", ")");
+    let source: String = files(&["src"]).iter().map(|(_, text)| compact(text)).collect();
+    let page = files(&["docs/api.md"]).remove(0).1;
+    let is_signature = |line: &str| ["fn ", "const fn ", "async fn "].iter().any(|start| line.starts_with(*start));
+    let signatures: Vec<&str> = page.lines().map(str::trim).filter(|line| is_signature(line)).collect();
+    assert!(signatures.len() > 50, "docs/api.md has only {} signatures", signatures.len());
+    let missing: Vec<_> = signatures.iter().filter(|line| !source.contains(&compact(&format!("pub {line} {{")))).collect();
+    assert!(missing.is_empty(), "these lines of docs/api.md are not in the source: {missing:#?}");
+}
+
 /// Each public item has a first paragraph of under 15 words, and an example. Fields, variants and the methods of traits need no example.
 ///
 /// The lint `unreachable_pub` makes sure that `pub` means public.
