@@ -210,6 +210,31 @@ fn the_disk_fails() {
     }
 }
 
+/// A signal interrupts every second call of a kind. It is made again, and nobody notices.
+#[test]
+fn interrupted_calls_are_no_errors() {
+    if Command::new("strace").arg("-V").output().is_err() {
+        return skip("interrupted calls", "strace");
+    }
+    for call in ["openat", "pread64", "pwrite64", "ftruncate", "fdatasync", "fsync"] {
+        let (dir, data) = with_topic("orders");
+        let (input, trace) = (dir.join("input"), dir.join("trace"));
+        fs::write(&input, "a line\n").unwrap();
+        let mut strace = Command::new("strace");
+        strace.args(["-f", "-qq", "-e", &format!("inject={call}:error=EINTR:when=1+2"), "-o"]).arg(&trace);
+        // Only calls for these files, and none that load the program.
+        for path in ["", "orders/0", "orders/topic", "orders/0/state", "orders/0/new-1", "orders/0/tail-1"] {
+            strace.arg("-P").arg(data.join(path).components().as_path());
+        }
+        let tool = on(&data, "produce orders --print-offsets");
+        strace.arg(tool.get_program()).args(tool.get_args()).stdin(File::open(&input).unwrap());
+        let produced = Run::from(strace.output().unwrap());
+        assert_eq!(produced.code, Some(0), "{call}: {}", produced.err);
+        assert!(fs::read_to_string(&trace).unwrap().contains("INJECTED"), "no {call} was interrupted");
+        assert_eq!(run(&data, "consume orders").ok(), "a line\n");
+    }
+}
+
 #[test]
 fn files_that_cannot_be_dumped() {
     let dir = TempDir::new();
