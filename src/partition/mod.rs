@@ -916,13 +916,22 @@ impl Inner {
     }
 
     /// Calls `look` again if a file seems to be missing or damaged, because another process may have renamed or removed it meanwhile. Then its
-    /// state has changed as well.
+    /// state has changed as well. So the error is true if the state was the same before and after a call.
     fn look_again<T>(&self, mut look: impl FnMut() -> Result<T>) -> Result<T> {
         let can_change = |error: &Error| [ErrorKind::NotFound, ErrorKind::Corrupt].contains(&error.kind());
-        match look() {
-            Err(error) if can_change(&error) && self.shared.lock.is_none() => look(),
-            result => result,
+        let mut before = None;
+        for _ in 0..REFRESHES_MAX {
+            let error = match look() {
+                Err(error) if can_change(&error) && self.shared.lock.is_none() => error,
+                result => return result,
+            };
+            let state = self.shared.with_files(|| StateFile::read(self.directory.clone()))?;
+            if before.is_some_and(|before| state.is_like(&before)) {
+                return Err(error);
+            }
+            before = Some(state);
         }
+        look()
     }
 
     fn start(&self) -> u64 {

@@ -450,6 +450,23 @@ mod tests {
         Ok(())
     }
 
+    /// A slow reader can miss a file several times in a row, if the writer compacts or deletes all the time.
+    #[test]
+    fn other_processes_look_again_as_long_as_the_files_change() -> Result<()> {
+        let (disk, options) = (SimDisk::new(1), Partition::options().maintenance(Maintenance::Manual));
+        let (log, beside) = (options.clone().open_in(disk.root())?, options.open_with(disk.root(), None)?);
+        let mut looks = 0;
+        let result: Result<()> = beside.inner.look_again(|| {
+            looks += 1;
+            if looks < 5 {
+                log.append([Record::new("a change")]).wait()?;
+            }
+            bail!(NotFound, "a file is missing");
+        });
+        assert_eq!((result.unwrap_err().kind(), looks), (ErrorKind::NotFound, 5));
+        Ok(())
+    }
+
     /// The reader has the lost record in its memory, and another one gets its offset.
     #[test]
     fn other_processes_forget_what_a_failed_sync_has_lost() -> Result<()> {
