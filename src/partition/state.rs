@@ -183,12 +183,13 @@ impl StateFile {
                 block(MARK_MAGIC, synced.numbers())
             }
             // A killed process may have torn a mark in the page cache, while the disk still has it.
-            None if file.len()? >= FILE_LEN => vec![0; BLOCK_USED],
-            // There never was a mark, and there may be no space for one.
-            None => return Ok(()),
+            None => vec![0; BLOCK_USED],
         };
-        file.write_at(&block, 2 * BLOCK_LEN)?;
-        file.write_at(&block, 3 * BLOCK_LEN)?;
+        // A power cut may have left a shorter file. There is no mark behind its end, and there may be no space for one.
+        let len = file.len()?;
+        for at in [2 * BLOCK_LEN, 3 * BLOCK_LEN].into_iter().filter(|at| *at < len) {
+            file.write_at(&block, at)?;
+        }
         file.sync()
     }
 }

@@ -293,6 +293,18 @@ fn nothing_acknowledged_is_lost() {
     repeat("crash images of a partition", size(10_000, 350_000, 7_000_000), run);
 }
 
+/// A power cut during the first sync can keep the state and lose the space for the marks. The first mark then ends the file.
+#[test]
+fn a_full_disk_is_emptied_although_the_state_is_short() -> Result<()> {
+    let disk = SimDisk::new(1);
+    open(&disk)?.append([Record::new("a")]).wait()?;
+    disk.root().open("state")?.truncate(2 * 4096 + 80)?;
+    let disk = disk.after_kill();
+    disk.inject(FULL);
+    assert_eq!(open(&disk)?.delete_records(1)?, 1);
+    Ok(())
+}
+
 /// A process is killed before it has synced the names of its files. The next one goes on, and then the power is cut.
 #[test]
 fn a_power_cut_takes_no_names_that_a_killed_process_has_left() {
