@@ -143,16 +143,19 @@ impl Model {
         let starts = [Some(self.start), self.deletion, self.truncation.map(|_| self.start.min(end as u64))];
         assert!(starts.contains(&Some(start)), "the log starts at {start}, not at one of {starts:?}");
         let mut expected = start;
-        let (time, mut found_time) = (Timestamp::from_millis(end as i64 * 37 % 1000), None);
+        // The latest time, and the first record that has it. This can be any record of the log.
+        let (mut latest, mut latest_offset) = (Timestamp::from_millis(i64::MIN), None);
         read(log, start, |record| {
             assert_eq!(record.offset(), expected);
             assert!(Content::new(self.numbers[expected as usize]).is(&record), "offset {expected} has another record");
-            found_time = found_time.or((record.timestamp() >= time).then_some(expected));
+            if record.timestamp() > latest {
+                (latest, latest_offset) = (record.timestamp(), Some(expected));
+            }
             expected += 1;
         })
         .unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(expected as usize, end);
-        assert_eq!(log.offset_for_time(time).unwrap_or_else(|error| panic!("{error}")), found_time);
+        assert_eq!(log.offset_for_time(latest).unwrap_or_else(|error| panic!("{error}")), latest_offset);
         self.forget_from(end);
         (self.durable, self.written, self.start, self.truncation, self.deletion) = (end, end, start, None, None);
     }
