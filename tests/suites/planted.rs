@@ -1,7 +1,9 @@
 //! Tests the suites: each bug of `tests/planted.txt` is put into a copy of the source, and a suite has to find it within a minute.
 
 use crate::support::{size, time_limit};
+use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
@@ -51,6 +53,22 @@ fn bugs(page: &str) -> Vec<Bug<'_>> {
     page.split("\n\n").skip(1).map(|text| parse(text).unwrap_or_else(|| panic!("not a bug: {text}"))).collect()
 }
 
+/// Runs tests until the first one fails. Returns whether one did.
+fn fails(mut tests: Command) -> bool {
+    let (output, writer) = std::io::pipe().unwrap();
+    let mut child = tests.stdout(writer.try_clone().unwrap()).stderr(writer).spawn().unwrap();
+    // It has the pipe open.
+    drop(tests);
+    let mut lines = BufReader::new(output).lines().map_while(Result::ok);
+    let has_failed = lines.any(|line| line.contains("FAILED") || line.contains(": failed after "));
+    if has_failed {
+        // `timeout` passes this on to all that it has started.
+        kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+    }
+    // So cargo says that a test has failed.
+    child.wait().unwrap().code() == Some(101) || has_failed
+}
+
 /// Puts the bug into the copy and runs the tests. Returns what went wrong, if they did not find it.
 fn look_for(bug: &Bug<'_>, copy: &Path, target: &Path) -> Result<(), String> {
     let file = copy.join(bug.file);
@@ -64,23 +82,17 @@ fn look_for(bug: &Bug<'_>, copy: &Path, target: &Path) -> Result<(), String> {
             other => vec!["--test", other],
         });
         command.arg("--target-dir").arg(target).args(arguments).current_dir(copy);
-        command.env("ANNALS_PROOF", "ci").env("ANNALS_SECONDS", "60").output().unwrap()
+        command.env("ANNALS_PROOF", "ci").env_remove("ANNALS_SECONDS").env_remove("RUST_TEST_THREADS");
+        command
     };
-    let built = cargo("1000", &["--no-run"]);
+    let built = cargo("1000", &["--no-run"]).output().unwrap();
     let started = Instant::now();
-    let result = if built.status.success() {
-        let output = cargo("120", &["--", bug.tests, "--nocapture"]);
-        // With the bug, another thread or another test may go on until the time is over.
-        let has_failed = String::from_utf8_lossy(&output.stderr).contains(": failed after ")
-            || String::from_utf8_lossy(&output.stdout).contains("FAILED");
-        match output.status.code() {
-            // So cargo says that a test has failed.
-            Some(101) => Ok(()),
-            _ if has_failed => Ok(()),
-            code => Err(format!("{} {} does not find it. The exit code is {code:?}", bug.target, bug.tests)),
-        }
-    } else {
+    let result = if !built.status.success() {
         Err(format!("it does not compile: {}", String::from_utf8_lossy(&built.stderr)))
+    } else if fails(cargo("60", &["--", bug.tests, "--nocapture"])) {
+        Ok(())
+    } else {
+        Err(format!("{} {} does not find it within a minute", bug.target, bug.tests))
     };
     println!("{}: {} after {:.1?}", bug.name, if result.is_ok() { "found" } else { "NOT FOUND" }, started.elapsed());
     fs::write(&file, sound).unwrap();
@@ -120,5 +132,5 @@ fn each_planted_bug_is_found() {
         tried += 1;
     }
     assert!(missed.is_empty(), "{}", missed.join("\n\n"));
-    println!("figure: planted bugs: {tried} of {count} tried, and all of them found");
+    println!("figure: planted bugs: {tried} of {count} tried, and each found within a minute");
 }
