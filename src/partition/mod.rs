@@ -916,7 +916,7 @@ impl Inner {
     }
 
     /// Calls `look` again if a file seems to be missing or damaged, because another process may have renamed or removed it meanwhile. Then its
-    /// state has changed as well. So the error is true if the state was the same before and after a call.
+    /// state has changed as well. So the error is returned only if the state has not changed during a call.
     fn look_again<T>(&self, mut look: impl FnMut() -> Result<T>) -> Result<T> {
         let can_change = |error: &Error| [ErrorKind::NotFound, ErrorKind::Corrupt].contains(&error.kind());
         let mut before = None;

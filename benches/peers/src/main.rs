@@ -1,7 +1,7 @@
 //! Runs annals beside other logs for Rust, and beside simple loops, which show what the machine can do.
 //!
 //! ```text
-//! cargo run --release -- run DIRECTORY         measures everything, in 20 minutes, and prints the table. Writes `figures.txt`, and the
+//! cargo run --release -- run DIRECTORY         measures everything, and prints the table. Writes `figures.txt`, and the
 //!                                              table and the chart into the README and `docs/`
 //! cargo run --release -- run DIRECTORY durable measures only the rows with this word. All other figures stay
 //! cargo run --release -- run DIRECTORY short   only measures and prints, with little data, in less than a minute: to see that it works
