@@ -61,6 +61,34 @@ fn the_background_thread_syncs_before_appends_have_to() {
 }
 
 #[test]
+fn a_burst_is_synced_when_many_files_are_full_or_a_second_is_over() {
+    let clock = Clock::manual(Timestamp::from_millis(0));
+    let broker = Broker::options().clock(clock.clone()).open_in(SimDisk::new(1).root()).unwrap();
+    let options = TopicOptions::new().durability(Durability::Written).segment_bytes_max(5 << 20);
+    let log = broker.create_topic("t", options).unwrap().partition(0).unwrap();
+    // Five of these fill a file.
+    let append = |count| (0..count).for_each(|_| drop(log.append([Record::new(&vec![0; 1_000_000])])));
+    let synced_to = |offset| {
+        let started = Instant::now();
+        while log.durable_offset() < offset {
+            assert!(started.elapsed() < Duration::from_secs(20), "offset {offset} is not synced");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    };
+    // The first file is synced at once.
+    append(1);
+    synced_to(1);
+    append(39);
+    std::thread::sleep(Duration::from_millis(50));
+    assert_eq!(log.durable_offset(), 1, "eight files can wait");
+    append(1);
+    synced_to(41);
+    append(1);
+    clock.advance(Duration::from_secs(1));
+    synced_to(42);
+}
+
+#[test]
 fn a_flush_returns_the_error_of_a_dropped_receipt() {
     let log = Partition::options().batch_bytes_max(1024).open_in(SimDisk::new(1).root()).unwrap();
     let refused = || log.append([Record::new(&[0; 2000])]);

@@ -29,11 +29,8 @@ pub(super) const RARE_SYNC: u64 = 2 * LARGE_PAGE as u64;
 const PAGE_LEN: u32 = 4096;
 /// So many segments are not complete at most. Each keeps a file open.
 const TAILS_MAX: usize = 256;
-/// The log is synced each time this many bytes were appended, also if nobody waits for it. Each sync writes the reserved space as well, and
-/// takes the mapped pages away from the appends for a moment.
-const SYNC_STEP: u32 = 64 << 20;
-/// As [`Writer::sync_at`]: the next append asks for a sync at once.
-const SYNC_NOW: u32 = 1;
+/// So many segments of a log that grows fast wait for a sync that is due anyway. Syncs beside the appends make these a fifth slower.
+const TAILS_WAITING: usize = 8;
 
 /// Copies of some settings, for appends that have no lock yet.
 #[derive(Default)]
@@ -66,8 +63,8 @@ pub(super) struct Writer {
     pub(super) has_rest: bool,
     /// The next batch goes to a new segment.
     pub(super) is_old: bool,
-    /// The log is synced when the last segment reaches this position. 0: no sync of what is appended next is on the schedule.
-    pub(super) sync_at: u32,
+    /// The next append puts a sync on the schedule, which is due after this time. `None`: it is there already.
+    pub(super) sync_delay: Option<Duration>,
     /// Why the last append found no room.
     pub(super) lack: Option<Lack>,
     /// How often the system has refused to open a file since the last one was opened.
@@ -253,7 +250,7 @@ impl Partition {
         let Some(next_offset) = inner.append(&mut writer, batch.framed(offset), now, None)? else { return Ok(None) };
         inner.end.set_locked(next_offset);
         let truncations = writer.truncations;
-        if writer.position >= writer.sync_at {
+        if writer.sync_delay.is_some() {
             inner.schedule_sync(writer);
         }
         batch.clear();
@@ -371,8 +368,7 @@ impl Inner {
     /// Puts the next sync on the schedule.
     #[cold]
     pub(super) fn schedule_sync(&self, mut writer: MutexGuard<'_, Writer>) {
-        let delay = if writer.sync_at > 0 { Duration::ZERO } else { SYNC_DELAY };
-        writer.sync_at = writer.position.saturating_add(SYNC_STEP);
+        let Some(delay) = writer.sync_delay.take() else { return };
         drop(writer);
         self.note_use();
         self.schedule(delay);
@@ -450,7 +446,7 @@ impl Inner {
         writer.unsynced_bytes += growth;
         (writer.reserved, writer.grown_at, writer.refusals) = (reserved, now, 0);
         if self.shared.needs_sync(writer.unsynced_bytes) {
-            writer.sync_at = SYNC_NOW;
+            writer.sync_delay = Some(Duration::ZERO);
         }
         writer.is_rarely_synced |= writer.unsynced_bytes > RARE_SYNC;
         if writer.is_rarely_synced {
@@ -503,8 +499,10 @@ impl Inner {
         };
         self.add_segment(writer, segment);
         writer.has_rest = false;
-        // The next append lets the schedule complete the full segment.
-        writer.sync_at = SYNC_NOW;
+        if !writer.is_rarely_synced || writer.tails.len() > TAILS_WAITING {
+            // The next append lets the schedule complete the full segments.
+            writer.sync_delay = Some(Duration::ZERO);
+        }
         Ok(())
     }
 
@@ -523,7 +521,7 @@ impl Inner {
 
 impl Writer {
     pub(super) fn new(clock: LogClock) -> Self {
-        Self { clock, time_of_day: Timestamp::from_millis(i64::MIN), ..Self::default() }
+        Self { clock, sync_delay: Some(SYNC_DELAY), time_of_day: Timestamp::from_millis(i64::MIN), ..Self::default() }
     }
 
     /// Lets the next batches go to `segment`.
@@ -545,7 +543,7 @@ impl Writer {
         shared.unsynced_bytes.fetch_sub(std::mem::take(&mut self.unsynced_bytes), Ordering::Relaxed);
         self.tails.clear();
         self.window = Window::default();
-        (self.position, self.reserved, self.sync_at) = (0, 0, 0);
+        (self.position, self.reserved, self.sync_delay) = (0, 0, Some(SYNC_DELAY));
     }
 }
 

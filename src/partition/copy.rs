@@ -268,7 +268,7 @@ impl Inner {
         let Some(next_offset) = self.append(&mut writer, framed, now, time)? else { return Ok(false) };
         self.end.set(next_offset);
         self.durable.set(next_offset);
-        if writer.position >= writer.sync_at {
+        if writer.sync_delay.is_some() {
             self.schedule_sync(writer);
         }
         Ok(true)

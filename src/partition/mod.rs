@@ -58,7 +58,7 @@ use std::thread::Thread;
 use std::time::Duration;
 use upkeep::Upkeep;
 
-/// Fewer bytes are synced after this time.
+/// Records that nobody waits for are synced after this time.
 const SYNC_DELAY: Duration = Duration::from_secs(1);
 /// A partition that is open for reading only looks at the files so often while somebody waits for records.
 const FOLLOW_DELAY: Duration = Duration::from_millis(20);

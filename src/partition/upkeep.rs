@@ -227,7 +227,7 @@ impl Inner {
             next_offset: self.end.get(),
             max_timestamp: active.max_timestamp(),
         };
-        writer.sync_at = 0;
+        writer.sync_delay = Some(SYNC_DELAY);
         writer.is_rarely_synced = writer.unsynced_bytes > RARE_SYNC;
         if !writer.is_rarely_synced {
             writer.window.begin_system_calls();
