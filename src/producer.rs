@@ -392,7 +392,7 @@ impl Producer {
             Unflushed { open, on_its_way, records }
         });
         let unflushed = Mutex::new(unflushed.collect());
-        Receipt::pending(Arc::new(Flush { producer: self.inner.clone(), unflushed }), 0)
+        Receipt::pending(Arc::new(Flush { producer: self.inner.clone(), unflushed }), 0).into_flush(Arc::default())
     }
 
     /// Flushes the producer, waits for the result, and drops this handle.

@@ -5,8 +5,8 @@ use crate::{Error, Result};
 use parking_lot::Mutex;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -140,17 +140,30 @@ impl Drop for Refused {
 }
 
 /// A flush. At its end, it returns the first error that nobody may have seen.
-pub(crate) struct Flushing {
-    pub(crate) own: Receipt<()>,
-    pub(crate) first_error: FirstError,
+struct Flushing {
+    own: Receipt<()>,
+    first_error: FirstError,
+    /// No other flush returns this error, but this one returns it each time that it is asked.
+    error: OnceLock<Error>,
 }
 
 impl Pending<()> for Flushing {
     fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<()>> {
-        match self.own.finish(waker) {
+        if let Some(error) = self.error.get() {
+            return Err(error.clone());
+        }
+        let result = match self.own.finish(waker) {
             Ok(None) => Ok(None),
             own => self.first_error.lock().take().map_or(own, Err),
-        }
+        };
+        result.inspect_err(|error| drop(self.error.set(error.clone())))
+    }
+}
+
+impl Receipt<()> {
+    /// The receipt of a flush that is done with this one.
+    pub(crate) fn into_flush(self, first_error: FirstError) -> Self {
+        Self::pending(Arc::new(Flushing { own: self, first_error, error: OnceLock::new() }), 0)
     }
 }
 

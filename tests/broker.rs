@@ -402,7 +402,9 @@ fn no_record_overtakes_one_that_failed() {
     disk.set_budget(u64::MAX);
     assert_eq!(kind(send(0, "later")), ErrorKind::NoSpace, "it would overtake the lost one");
     send(1, "elsewhere").unwrap().wait().unwrap();
-    assert_eq!(kind(producer.flush().wait()), ErrorKind::NoSpace);
+    let flush = producer.flush();
+    assert_eq!(kind(flush.wait_timeout(SECOND)), ErrorKind::NoSpace);
+    assert_eq!(kind(flush.wait()), ErrorKind::NoSpace, "a receipt has one result");
     producer.flush().wait().unwrap();
     send(0, "later").unwrap().wait().unwrap();
     let all = values(&topic.partition(0).unwrap());

@@ -95,7 +95,9 @@ fn a_flush_returns_the_error_of_a_dropped_receipt() {
     assert_eq!(refused().wait().unwrap_err().kind(), ErrorKind::TooLarge);
     log.flush().wait().unwrap();
     drop(refused());
-    assert_eq!(log.flush().wait().unwrap_err().kind(), ErrorKind::TooLarge);
+    let flush = log.flush();
+    assert_kind(ErrorKind::TooLarge, flush.wait_timeout(HOUR));
+    assert_kind(ErrorKind::TooLarge, flush.wait());
     log.flush().wait().unwrap();
     drop(refused());
     assert_eq!(log.close().unwrap_err().kind(), ErrorKind::TooLarge);

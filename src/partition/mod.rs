@@ -37,7 +37,7 @@ pub use crate::segment::Damage;
 
 use crate::disk::Directory;
 use crate::error::unless;
-use crate::receipt::{Appended, Durability, DurableLog, FirstError, Flushing, Receipt};
+use crate::receipt::{Appended, Durability, DurableLog, FirstError, Receipt};
 use crate::record::TopicPartition;
 use crate::schedule::Maintenance;
 use crate::segment::{Name, Segment};
@@ -305,7 +305,7 @@ impl Partition {
             Some(replica) => replica.flush(inner.id.partition),
             None => Receipt::appended((), self.inner.clone(), self.all_appended()),
         };
-        Receipt::pending(Arc::new(Flushing { own, first_error: inner.first_error.clone() }), 0)
+        own.into_flush(inner.first_error.clone())
     }
 
     /// As [`DurableLog::wait_durable`].
