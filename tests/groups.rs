@@ -298,6 +298,26 @@ fn positions_can_be_kept_by_the_program() {
 }
 
 #[test]
+fn the_program_can_go_back_in_a_partition_that_is_opened_later() {
+    let world = World::new();
+    let topic = world.topic("t", 1);
+    append(&topic, 0, 5);
+    world.broker.reset_group_offsets("g", [(("t", 0), 3)]).unwrap();
+    world.broker.close().unwrap();
+    let world = World::on(world.disk, world.clock);
+    let disk = world.disk.clone();
+    let options = world.member("t").on_rebalance(move |event| {
+        if let Rebalance::Assigned(positions) = event {
+            disk.clear_faults();
+            positions.values_mut().for_each(|position| *position = 0);
+        }
+    });
+    let mut member = options.build().unwrap();
+    world.disk.inject(Fault::new(Operation::Read).forever());
+    assert_eq!(member.poll(NOW).unwrap().len(), 5);
+}
+
+#[test]
 fn a_panic_in_the_rebalance_function_does_not_stop_the_group() {
     let world = World::new();
     world.topic("t", 2);

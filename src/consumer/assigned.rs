@@ -71,13 +71,15 @@ impl Assigned {
             return Ok(());
         }
         let topic = options.broker.topic(&self.partition.topic)?;
-        let log = topic.partition_here(self.partition.partition)?;
         let committed = group.and_then(|group| group.offsets.committed(&group.name, &self.partition, topic.id()));
         let committed = committed.map(|committed| committed.offset);
+        // The rebalance function sees this position if the partition cannot be opened now.
+        self.position = committed.unwrap_or(0);
+        let log = topic.partition_here(self.partition.partition)?;
         #[cfg(feature = "cluster")]
         if !log.poll_copy(&self.signal.clone().into())? {
             // Only other brokers have the records, and a poll does not wait for a part of its partitions.
-            (self.position, self.is_idle) = (committed.unwrap_or(0), true);
+            self.is_idle = true;
             return Ok(());
         }
         let start = self.start.or(committed.map(StartAt::Offset)).unwrap_or(options.start_at);

@@ -101,6 +101,8 @@ pub enum Reset {
 #[derive(Debug)]
 pub enum Rebalance<'a> {
     /// The member gets these partitions. Reading begins at these positions, which can be changed.
+    ///
+    /// If a partition is not open yet and nothing of it is committed, its position is 0. If that stays, `start_at` decides.
     Assigned(&'a mut BTreeMap<TopicPartition, u64>),
     /// The member gives these partitions up when the call returns.
     ///
