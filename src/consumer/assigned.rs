@@ -165,7 +165,8 @@ impl Assigned {
                 Err(error) => return Err(error),
             }
         }
-        // It changes all the time. The next poll tries again.
+        // It changes all the time. The consumer is woken to try again, because the partition may not do that.
+        options.broker.upkeep().add(Duration::ZERO, Arc::downgrade(&self.signal.sleeper));
         Ok(false)
     }
 }
