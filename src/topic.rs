@@ -277,8 +277,11 @@ impl Topic {
             (0..options.partitions).try_for_each(|partition| directory.create_directory(&partition.to_string()).map(drop))?;
             write_file(&*directory, &options.to_text(id))?;
             parent.rename(&unnamed, name).map_err(|error| match error.kind() {
-                // It is no topic, or it would have been found.
-                ErrorKind::AlreadyExists => Error::new(ErrorKind::InvalidInput, format!("{name} is a directory, and no topic")),
+                // A topic of this name would have been found.
+                ErrorKind::AlreadyExists => {
+                    let message = format!("{name} is a directory that is no topic, or the same as a topic in other letter case");
+                    Error::new(ErrorKind::InvalidInput, message)
+                }
                 _ => error,
             })
         };
