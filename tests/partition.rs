@@ -104,6 +104,39 @@ fn a_flush_returns_the_error_of_a_dropped_receipt() {
 }
 
 #[test]
+fn a_reader_can_wait_for_records() {
+    let directory = TempDir::new();
+    let log = Partition::options().durability(Durability::Written).open(&*directory).unwrap();
+    let follow = |log: Partition| {
+        std::thread::spawn(move || {
+            let mut reader = log.read(0);
+            while reader.position() < 100 {
+                assert_eq!(reader.readable().wait_timeout(Duration::from_secs(20)).unwrap(), Some(()));
+                reader.next().expect("there are records").unwrap();
+            }
+        })
+    };
+    let threads = [log.clone(), Partition::open_read_only(&*directory).unwrap()].map(follow);
+    for _ in 0..100 {
+        log.append([Record::new("42")]).wait().unwrap();
+        std::thread::sleep(Duration::from_micros(300));
+    }
+    threads.into_iter().for_each(|thread| thread.join().unwrap());
+
+    // The result of a wait that has begun before `change`.
+    let ended_by = |change: &dyn Fn()| {
+        let receipt = log.read(log.log_end_offset()).readable();
+        assert_eq!(receipt.wait_timeout(Duration::from_millis(5)).unwrap(), None);
+        let thread = std::thread::spawn(move || receipt.wait());
+        std::thread::sleep(Duration::from_millis(20));
+        change();
+        thread.join().unwrap()
+    };
+    ended_by(&|| assert_eq!(log.truncate(50).unwrap(), 50)).unwrap();
+    assert_kind(ErrorKind::Closed, ended_by(&|| log.close().unwrap()));
+}
+
+#[test]
 fn promises_are_kept() {
     for (promise, check) in PROMISES {
         println!("{promise}");

@@ -4,13 +4,15 @@ use crate::disk::File;
 use crate::error::unless;
 use crate::partition::retention::SegmentFacts;
 use crate::partition::{Inner, Partition, Slot};
-use crate::receipt::Durability;
+use crate::receipt::{Appended, Durability, Pending, Receipt};
 use crate::record::{Records, Timestamp};
 use crate::segment::{Frames, Name, Segment};
+use crate::wait::Watermark;
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::{Wake, Waker};
 
 impl Partition {
     /// Returns a reader that begins at the offset `from`.
@@ -200,6 +202,27 @@ impl Reader {
         *self.place.lock() = None;
     }
 
+    /// A receipt that is done when the log has records at the reader's position.
+    ///
+    /// Use it to follow a log without a [`Consumer`](crate::Consumer): wait for it, await it, or give it a time-out. It is also done when a
+    /// truncation has removed the position, so that the next read says so. It does not look at [`until`](Self::until).
+    ///
+    #[doc = example!(abc)]
+    /// let mut reader = log.read(3);
+    /// assert_eq!(reader.readable().wait_timeout(Duration::ZERO)?, None);
+    /// log.append([Record::new("d")]).wait()?; // usually in another thread or process
+    /// reader.readable().wait()?;
+    /// assert_eq!(reader.next().unwrap()?.len(), 1);
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// By the receipt: as for [`Partition::poll_readable`].
+    pub fn readable(&self) -> Receipt<()> {
+        let passed = Appended { offset: 0, next_offset: self.position, truncations: self.truncations };
+        let log = Partition { inner: self.inner.clone() };
+        Receipt::pending(Arc::new(Readable { log, passed, level: self.level, changes: Arc::default() }), 0)
+    }
+
     /// Returns the next records that lie before `end`. Unlike the iterator, it can be called again after an error.
     pub(crate) fn next_before(&mut self, end: u64) -> Result<Option<Records>> {
         self.until = end;
@@ -336,6 +359,50 @@ impl Iterator for Reader {
 }
 
 debug!(Reader, |reader| position: reader.position, until: reader.until, level: reader.level);
+
+/// A reader waits for records.
+struct Readable {
+    log: Partition,
+    /// The records before its position.
+    passed: Appended,
+    level: Durability,
+    /// The partition gets this waker and not that of a task, so that it can be taken back.
+    changes: Arc<Changes>,
+}
+
+/// Counts how often it was woken.
+#[derive(Default)]
+struct Changes(Watermark);
+
+impl Wake for Changes {
+    fn wake(self: Arc<Self>) {
+        self.0.increment();
+    }
+}
+
+impl Pending<()> for Readable {
+    fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<()>> {
+        let Self { log, passed, level, changes } = self;
+        loop {
+            let seen = changes.0.get();
+            if log.poll_readable(passed.next_offset, *level, &changes.clone().into())? || log.has_lost(passed) {
+                return Ok(Some(()));
+            }
+            if !changes.0.wait(seen + 1, waker) {
+                return Ok(None);
+            }
+        }
+    }
+}
+
+impl Drop for Readable {
+    fn drop(&mut self) {
+        // In a forked child, nobody would release the locks of the log.
+        if self.log.check_process().is_ok() {
+            self.log.forget(&self.changes.clone().into());
+        }
+    }
+}
 
 impl Inner {
     /// Fails if the partition was closed, or if this process was forked from the one that opened it.
