@@ -139,7 +139,9 @@ pub use clock::Clock;
 pub use consumer::{Consumer, ConsumerOptions, Rebalance, Reset, StartAt};
 pub use error::{Error, ErrorKind, Result};
 pub use group::{Assignor, CommittedOffset, GroupDescription, GroupPartition, GroupState, MemberDescription};
-pub use partition::{Compaction, Damage, Partition, PartitionOptions, PartitionStats, Reader, Retention, TopicOptions};
+pub use partition::{
+    Compaction, Damage, Partition, PartitionOptions, PartitionStats, Reader, RecoveryReport, Retention, TopicOptions,
+};
 pub use producer::{Partitioner, Producer, ProducerOptions, Target};
 pub use receipt::{Durability, Receipt, Stored};
 pub use record::{Batch, Header, Record, RecordIter, RecordRef, Records, Timestamp, TimestampSource, TopicPartition};

@@ -65,7 +65,7 @@ fn poll<T>(future: impl Future<Output = Result<T>>) -> Result<()> {
 type Call = fn(Handles) -> Result<()>;
 
 /// What a child may try with the handles of its parent. All of it has to fail.
-const CALLS: [(&str, Call); 48] = [
+const CALLS: [(&str, Call); 49] = [
     ("Partition::append", |all| all.log.append([Record::new("child")]).wait().map(drop)),
     ("Partition::append_with", |all| all.log.append_with(Durability::Written, [Record::new("child")]).wait().map(drop)),
     ("Partition::append_if", |all| all.log.append_if(2, [Record::new("child")]).wait().map(drop)),
@@ -74,6 +74,7 @@ const CALLS: [(&str, Call); 48] = [
     ("Partition::offset_for_time", |all| all.log.offset_for_time(Timestamp::from_millis(0)).map(drop)),
     ("Partition::last_record", |all| all.log.last_record().map(drop)),
     ("Partition::stats", |all| all.log.stats().map(drop)),
+    ("Partition::recovery_report", |all| all.log.recovery_report().map(drop)),
     ("Partition::poll_readable", |all| all.log.poll_readable(5, Durability::Durable, Waker::noop()).map(drop)),
     ("Reader::readable", |all| all.log.read(5).readable().wait()),
     ("Partition::delete_records", |all| all.log.delete_records(1).map(drop)),

@@ -29,6 +29,7 @@ mod upkeep;
 pub use compaction::Compaction;
 pub use options::{PartitionOptions, TopicOptions};
 pub use reader::Reader;
+pub use recovery::RecoveryReport;
 pub use retention::Retention;
 use retention::{LogClock, SegmentFacts};
 pub(crate) use shared::{Shared, SharedOptions};
@@ -235,7 +236,7 @@ impl Partition {
         shared: &Arc<Shared>,
     ) -> Result<Self> {
         let state = StateFile::read(directory.clone())?;
-        let upkeep = Upkeep { state, damage: None, compact_at: Duration::ZERO };
+        let upkeep = Upkeep { state, damage: None, compact_at: Duration::ZERO, report: RecoveryReport::default() };
         let clock = &shared.schedule.clock;
         let (now, time_of_day) = (clock.now(), clock.timestamp());
         let last = upkeep.state.synced.map(|synced| (synced.time, synced.time_of_day));
@@ -681,6 +682,22 @@ impl Partition {
         inner.wake_all();
     }
 
+    /// What the last `open`, `reopen` or `truncate` has found and removed.
+    ///
+    #[doc = example!(options)]
+    /// let log = options.clone().open_in(disk.root())?;
+    /// log.append([Record::new("synced")]).wait()?;
+    /// log.append_with(Durability::Written, [Record::new("not synced")]).wait()?;
+    /// let report = options.open_in(disk.after_kill().root())?.recovery_report()?;
+    /// assert_eq!((report.durable_offset, report.log_end_offset), (1, 2));
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// `ReadOnly`: such a handle recovers nothing. `Closed` if the partition was closed, `Poisoned` if a write has failed.
+    pub fn recovery_report(&self) -> Result<RecoveryReport> {
+        Ok(self.inner.upkeep()?.report.clone())
+    }
+
     /// The sizes and offsets of the partition at this moment.
     ///
     #[doc = example!(abc)]
@@ -821,7 +838,7 @@ impl Inner {
         let end = last.as_ref().map_or(log_start, |last| last.next_offset()).max(synced);
         let tails = plan.tails.iter().map(|segment| (segment.base_offset, Slot::new(segment.name(), Arc::downgrade(segment))));
         plan.complete.extend(tails);
-        *self.segments.lock() = plan.complete;
+        *self.segments.lock() = std::mem::take(&mut plan.complete);
         self.start.store(log_start.min(end), Ordering::Release);
         let State { purges, compacted_to, .. } = upkeep.state.get();
         if purges != self.purges.load(Ordering::Acquire) {
@@ -835,6 +852,7 @@ impl Inner {
 
         // A power cut may have left a part of a new one.
         writer.has_state = upkeep.state.get().generation > 0;
+        upkeep.report = plan.report(self.durable.get(), end);
         upkeep.damage = plan.damage;
         let Some(last) = last else { return Ok(()) };
         writer.clock.go_on_from(last.last_append(), self.shared.schedule.clock.now());

@@ -5,7 +5,7 @@ use crate::error::unless;
 use crate::partition::append::{RARE_SYNC, Writer};
 use crate::partition::retention::{Retention, SegmentFacts, expired};
 use crate::partition::state::StateFile;
-use crate::partition::{Inner, SYNC_DELAY, Slot, nanos};
+use crate::partition::{Inner, RecoveryReport, SYNC_DELAY, Slot, nanos};
 use crate::receipt::{Appended, DurableLog};
 use crate::schedule::{Maintenance, Work};
 use crate::segment::{HEADER_LEN, Mark, Name, Segment};
@@ -29,6 +29,7 @@ pub(super) struct Upkeep {
     pub(super) damage: Option<Error>,
     /// A compaction has failed, and is tried again at this time.
     pub(super) compact_at: Duration,
+    pub(super) report: RecoveryReport,
 }
 
 /// Batches that a sync brings to the disk.

@@ -96,7 +96,13 @@ fn a_flipped_bit_is_never_served() {
                     result if is_damage(&result) => found += 1,
                     Ok(300) => harmless += 1,
                     // The last batch looks like a torn write: no later batch says that it was synced.
-                    Ok(299) if !is_closed => lost_last += 1,
+                    Ok(299) if !is_closed => {
+                        let report = open(&with_file(&disk, &name, &bytes)).unwrap().recovery_report().unwrap();
+                        let torn = report.torn_write.expect("no record is removed silently");
+                        assert_eq!((&torn.file, torn.offset), (&name, 299));
+                        assert!(torn.position <= at as u64);
+                        lost_last += 1;
+                    }
                     result => panic!("{name}, byte {at}: {result:?}"),
                 }
             }
@@ -105,6 +111,19 @@ fn a_flipped_bit_is_never_served() {
             "figure: flipped bits, log closed {is_closed}: {found} found, {harmless} harmless, {lost_last} in the last batch"
         );
     }
+}
+
+#[test]
+fn recovery_reports_what_it_has_removed() {
+    let report = |disk: &SimDisk| open(disk).unwrap().recovery_report().unwrap();
+    for is_closed in [false, true] {
+        let clean = report(&sample(is_closed));
+        assert_eq!((clean.durable_offset, clean.log_end_offset), (300, 300));
+        assert_eq!((clean.torn_write, clean.removed_files), (None, Vec::new()));
+    }
+    let disk = with_file(&with_file(&sample(true), "new-99", b"torn"), "compacted", b"unfinished");
+    assert_eq!(report(&disk).removed_files, ["new-99", "compacted"]);
+    assert!(report(&disk).removed_files.is_empty());
 }
 
 /// While the mark is there, a file that is cut off is noticed wherever the cut is.
