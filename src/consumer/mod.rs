@@ -7,7 +7,7 @@ mod replicated;
 
 pub use options::{ConsumerOptions, Rebalance, Reset, StartAt};
 
-use crate::group::members::{Assignment, Members, Owner, lost_while_late};
+use crate::group::members::{Assignment, Members, Owner, lost_while_late, member_id};
 use crate::group::offsets::{Committed, Key, METADATA_LEN_MAX};
 use crate::group::{CommittedOffset, Group};
 use crate::receipt::{Appended, Receipt};
@@ -620,6 +620,17 @@ impl Consumer {
     /// As [`subscribe`](Self::subscribe).
     pub fn subscribe_matching(&mut self, rule: impl Fn(&str) -> bool + Send + Sync + 'static) -> Result<()> {
         self.set_subscription(Subscription::Matching(Arc::new(rule))).map(drop)
+    }
+
+    /// The id of this member in its group. `None`: it is no member.
+    ///
+    #[doc = example!(orders)]
+    /// let member = broker.consumer().group("billing").subscribe(["orders"]).build()?;
+    /// assert_eq!(member.member_id().unwrap(), broker.describe_group("billing")?.members[0].member_id);
+    /// assert_eq!(broker.consumer().assign([("orders", 0)]).build()?.member_id(), None);
+    #[doc = example!(end)]
+    pub fn member_id(&self) -> Option<String> {
+        self.sleeper.member.get().map(|(_, id)| member_id(&self.options.client_id, *id))
     }
 
     /// A waker that ends a poll from another thread. The poll returns no records.

@@ -145,7 +145,7 @@ pub struct ConsumerOptions {
     pub(super) partition_bytes_max: usize,
     pub(super) auto_commit_every: Option<Duration>,
     instance_id: Option<Arc<str>>,
-    client_id: Arc<str>,
+    pub(super) client_id: Arc<str>,
     assignors: Vec<Assignor>,
     pub(super) poll_interval_max: Duration,
     session_timeout: Duration,

@@ -453,7 +453,7 @@ impl Members {
         let describe = |(id, member): (&MemberId, &Member)| {
             let Profile { instance_id, client_id, topics, .. } = &member.profile;
             let (instance_id, client_id, topics) = (instance_id.clone(), client_id.clone(), topics.clone());
-            let member_id = format!("{client_id}-{id}");
+            let member_id = member_id(&client_id, *id);
             (*id, MemberDescription { member_id, instance_id, client_id, topics, partitions: Vec::new() })
         };
         let mut members: Vec<_> = self.members.iter().map(describe).collect();
@@ -467,6 +467,11 @@ impl Members {
         members.sort_by_key(|(_, member)| (member.instance_id.is_none(), member.instance_id.clone()));
         members
     }
+}
+
+/// What users see of the number of a member.
+pub(crate) fn member_id(client_id: &str, id: MemberId) -> String {
+    format!("{client_id}-{id}")
 }
 
 impl Member {
