@@ -256,6 +256,13 @@ impl From<SystemTime> for Timestamp {
     }
 }
 
+impl From<Timestamp> for SystemTime {
+    fn from(time: Timestamp) -> Self {
+        let distance = Duration::from_millis(time.0.unsigned_abs());
+        if time.0 < 0 { UNIX_EPOCH - distance } else { UNIX_EPOCH + distance }
+    }
+}
+
 impl fmt::Display for Timestamp {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (days, millis) = (self.0.div_euclid(86_400_000), self.0.rem_euclid(86_400_000));
@@ -306,6 +313,8 @@ mod tests {
             (i64::MIN, "-292275055-05-16T16:47:04.192Z"),
         ] {
             assert_eq!(Timestamp::from_millis(millis).to_string(), text);
+            // The earliest moment is a millisecond further away than the latest one.
+            assert_eq!(Timestamp::from(SystemTime::from(Timestamp(millis))), Timestamp(millis.max(-i64::MAX)));
         }
         assert_eq!(Timestamp::from(UNIX_EPOCH - Duration::from_micros(1500)), Timestamp::from_millis(-2));
         assert_eq!(Timestamp::from(UNIX_EPOCH + Duration::from_micros(1500)), Timestamp::from_millis(1));
