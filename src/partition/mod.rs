@@ -102,6 +102,8 @@ pub(crate) struct Inner {
     upkeep: Mutex<Upkeep>,
     /// Threads that wait until the log is durable up to an offset.
     sleepers: Mutex<Vec<(u64, Thread)>>,
+    /// Some of them were woken when `upkeep` was last released.
+    has_woken: AtomicBool,
     writer: Mutex<Writer>,
     segments: Mutex<BTreeMap<u64, Slot>>,
     cuts: RwLock<Cuts>,
@@ -250,6 +252,7 @@ impl Partition {
             for_appends: AppendSettings::default(),
             upkeep: Mutex::new(upkeep),
             sleepers: Mutex::default(),
+            has_woken: AtomicBool::new(false),
             writer: Mutex::new(Writer::new(log_clock)),
             segments: Mutex::default(),
             cuts: RwLock::default(),

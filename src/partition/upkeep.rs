@@ -70,6 +70,7 @@ impl Drop for Turn<'_> {
         let mut sleepers = self.inner.sleepers.lock();
         let next = sleepers.iter().position(|(offset, _)| *offset > durable).map(|next| sleepers.swap_remove(next));
         let done: Vec<_> = sleepers.extract_if(.., |(offset, _)| *offset <= durable).collect();
+        self.inner.has_woken.store(!done.is_empty() || next.is_some(), Ordering::Relaxed);
         drop(sleepers);
         done.into_iter().chain(next).for_each(|(_, thread)| thread.unpark());
     }
@@ -172,8 +173,10 @@ impl Inner {
             if offset > self.end.get() {
                 bail!(OutOfRange, "the log ends at offset {}, before offset {offset}", self.end.get());
             }
-            // Those that the last sync has woken get a moment to append more. This doubles the number of records in each sync.
-            std::thread::yield_now();
+            if self.has_woken.load(Ordering::Relaxed) {
+                // Those that the last sync has woken get a moment to append more. This doubles the number of records in each sync.
+                std::thread::yield_now();
+            }
             let result = self.sync_now(&mut upkeep);
             if self.durable.get() < offset {
                 result?;
