@@ -51,6 +51,8 @@ pub(super) struct Writer {
     pub(super) has_state: bool,
     /// This file after its creation. The first sync needs it, and the system might refuse to open it again.
     pub(super) new_state: Option<Arc<dyn File>>,
+    /// The same file, for the mark of each sync, as long as the broker has files to spare.
+    pub(super) mark_file: Option<Arc<dyn File>>,
     /// Where the last segment ends.
     pub(super) position: u32,
     /// Where its last batch begins.
@@ -539,7 +541,7 @@ impl Writer {
             // From now on, others may write to the files. In a forked child, there is no thread that could do it.
             self.tails.iter().for_each(|tail| tail.reserve_no_more());
         }
-        shared.remove_files(self.tails.len() + usize::from(self.new_state.take().is_some()));
+        shared.remove_files(self.tails.len() + self.new_state.take().iter().chain(&self.mark_file.take()).count());
         shared.unsynced_bytes.fetch_sub(std::mem::take(&mut self.unsynced_bytes), Ordering::Relaxed);
         self.tails.clear();
         self.window = Window::default();

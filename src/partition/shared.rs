@@ -164,6 +164,11 @@ impl Shared {
         self.open_files.load(Relaxed) >= self.open_files_max.load(Relaxed)
     }
 
+    /// Whether so few files are open that one more can stay open just to save time.
+    pub(super) fn has_spare_files(&self) -> bool {
+        self.open_files.load(Relaxed) < self.open_files_max.load(Relaxed) / 4
+    }
+
     pub(super) fn has_many_unsynced(&self) -> bool {
         self.unsynced_bytes.load(Relaxed) > self.limits.unsynced_bytes_max
     }

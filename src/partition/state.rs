@@ -164,11 +164,14 @@ impl StateFile {
 
     /// Notes up to where the log was synced. After an error, the next sync tries it again. Without the mark, damage of the last batches cannot
     /// be told from a torn write, and processes that read do not hear of new records.
-    pub(crate) fn write_mark(&mut self, mark: Mark, time: u32, time_of_day: Timestamp) {
+    ///
+    /// `file` is the open file, if the caller has it.
+    pub(crate) fn write_mark(&mut self, file: Option<Arc<dyn File>>, mark: Mark, time: u32, time_of_day: Timestamp) {
         let number = self.synced.map_or(0, |synced| synced.number + 1);
         let synced = Synced { number, mark, time, time_of_day };
         let block = block(MARK_MAGIC, synced.numbers());
-        let written = self.directory.open(NAME).and_then(|file| file.write_at(&block, (2 + number % 2) * BLOCK_LEN));
+        let file = file.map_or_else(|| self.directory.open(NAME), Ok);
+        let written = file.and_then(|file| file.write_at(&block, (2 + number % 2) * BLOCK_LEN));
         if written.is_ok() {
             self.synced = Some(synced);
         }

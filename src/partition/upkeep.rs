@@ -1,10 +1,10 @@
 //! Everything slow: syncs, complete segments, retention, deletion. One thread at a time does it, and appends go on meanwhile.
 
-use crate::disk::Directory;
+use crate::disk::{Directory, File};
 use crate::error::unless;
 use crate::partition::append::{RARE_SYNC, Writer};
 use crate::partition::retention::{Retention, SegmentFacts, expired};
-use crate::partition::state::StateFile;
+use crate::partition::state::{self, StateFile};
 use crate::partition::{Inner, RecoveryReport, SYNC_DELAY, Slot, nanos};
 use crate::receipt::{Appended, DurableLog};
 use crate::schedule::{Maintenance, Work};
@@ -36,6 +36,7 @@ pub(super) struct Upkeep {
 struct Unsynced {
     tails: Vec<Arc<Segment>>,
     mark: Mark,
+    mark_file: Option<Arc<dyn File>>,
     /// By the clock of the log.
     time: u32,
     /// The space that was reserved for them.
@@ -237,11 +238,23 @@ impl Inner {
             writer.window.begin_system_calls();
         }
         let time = writer.clock.at(self.shared.schedule.clock.now());
-        Some(Unsynced { tails: writer.tails.clone(), mark, time, bytes: std::mem::take(&mut writer.unsynced_bytes) })
+        let (tails, mark_file) = (writer.tails.clone(), self.mark_file(writer));
+        Some(Unsynced { tails, mark, mark_file, time, bytes: std::mem::take(&mut writer.unsynced_bytes) })
+    }
+
+    /// The file `state`, if it can stay open. Opening it for each mark takes a twentieth of a fast sync.
+    fn mark_file(&self, writer: &mut Writer) -> Option<Arc<dyn File>> {
+        if !self.shared.has_spare_files() {
+            return writer.mark_file.take().inspect(|_| self.shared.remove_files(1));
+        }
+        if writer.mark_file.is_none() {
+            writer.mark_file = self.directory.open(state::NAME).ok().inspect(|_| self.shared.add_files(1));
+        }
+        writer.mark_file.clone()
     }
 
     fn sync_files(&self, upkeep: &mut Upkeep, unsynced: Unsynced) -> Result<()> {
-        let Unsynced { tails, mark, time, bytes } = unsynced;
+        let Unsynced { tails, mark, mark_file, time, bytes } = unsynced;
         let (active, full) = tails.split_last().expect("there is one");
         let is_synced = upkeep.state.synced.is_some_and(|synced| synced.mark == mark);
         let mut left = bytes;
@@ -264,7 +277,7 @@ impl Inner {
         self.note_use();
         full.iter().for_each(|segment| segment.set_synced(segment.end()));
         active.set_synced(mark.end);
-        upkeep.state.write_mark(mark, time, self.shared.schedule.clock.timestamp());
+        upkeep.state.write_mark(mark_file, mark, time, self.shared.schedule.clock.timestamp());
         // In a cluster, records that came during the sync are durable already.
         self.durable.raise(mark.next_offset);
         Ok(())
@@ -280,7 +293,7 @@ impl Inner {
         // A log that was repaired has no mark before its first sync.
         let (time, synced) = (self.log_time(), upkeep.state.synced.unwrap_or_default());
         if upkeep.state.exists && time >= synced.time.saturating_add(step) {
-            upkeep.state.write_mark(synced.mark, time, self.shared.schedule.clock.timestamp());
+            upkeep.state.write_mark(None, synced.mark, time, self.shared.schedule.clock.timestamp());
         }
     }
 
