@@ -114,13 +114,13 @@ impl ProducerOptions {
 
         /// How long a send may wait if the disk is far behind.
         ///
-        /// The default is a minute.
+        /// The default is a minute. With zero, a send returns `BufferFull` at once, as a `try_send` would. That suits async code.
         ///
         #[doc = setter_example!(broker)]
         /// // A web server prefers the error `BufferFull` to a request that hangs.
         /// let producer = broker.producer().block_max(Duration::from_millis(200)).build()?;
         #[doc = example!(end)]
-        #[doc(alias = "max.block.ms")]
+        #[doc(alias = "max.block.ms", alias = "try_send")]
         block_max: Duration => block_max;
 
         /// The level that receipts and [`flush`](Producer::flush) wait for.
