@@ -917,7 +917,9 @@ fn a_failed_partition_gives_its_file_to_others() {
 #[test]
 fn a_system_without_files_is_an_error() {
     let disk = SimDisk::new(1);
-    let log = Partition::options().open_in(disk.root()).unwrap();
+    // With a background thread, the append waits five seconds for a file.
+    let maintenance = if support::size(0, 1, 1) == 0 { Maintenance::Manual } else { Maintenance::Background };
+    let log = Partition::options().maintenance(maintenance).open_in(disk.root()).unwrap();
     disk.inject(Fault::new(Operation::Create).error(ErrorKind::TooManyFiles).forever());
     let error = log.append([Record::new("a")]).wait().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TooManyFiles);

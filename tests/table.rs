@@ -285,6 +285,10 @@ fn a_table_has_what_was_acknowledged() {
 /// The keys do not fit into the memory of one pass.
 #[test]
 fn many_large_keys_are_compacted_in_several_passes() {
+    if support::size(0, 1, 1) == 0 {
+        // 200 MiB of keys take too long for the short form.
+        return;
+    }
     let directory = TempDir::new();
     let options = Partition::options().segment_bytes_max(16 << 20).batch_bytes_max(2 << 20).maintenance(Maintenance::Manual);
     let options = options.compaction(Compaction::ByKey(HOUR)).durability(annals::Durability::Written);

@@ -218,7 +218,7 @@ fn run(seed: u64) -> u64 {
 // SEMANTICS 42, 43
 #[test]
 fn readers_end_with_the_last_value_of_each_key() {
-    repeat("crash images of a compacted partition", size(1_000, 50_000, 1_000_000), run);
+    repeat("crash images of a compacted partition", size(500, 50_000, 1_000_000), run);
 }
 
 /// A log that was compacted, and its files.

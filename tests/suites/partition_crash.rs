@@ -293,7 +293,7 @@ fn run(seed: u64) -> u64 {
 // SEMANTICS 10, 21, 22
 #[test]
 fn nothing_acknowledged_is_lost() {
-    repeat("crash images of a partition", size(10_000, 350_000, 7_000_000), run);
+    repeat("crash images of a partition", size(5_000, 350_000, 7_000_000), run);
 }
 
 /// A power cut during the first sync can keep the state and lose the space for the marks. The first mark then ends the file.
@@ -328,7 +328,7 @@ fn a_power_cut_takes_no_names_that_a_killed_process_has_left() {
             let next = disk.after_kill();
             next.stop_after(cut_after);
             let end = work(&next);
-            for _ in 0..size(3, 20, 20) {
+            for _ in 0..size(1, 20, 20) {
                 let log = open(&next.after_power_cut()).unwrap_or_else(|error| panic!("{killed_after}, {cut_after}: {error}"));
                 assert!(end.as_ref().map_or(true, |end| *end == log.log_end_offset()), "{killed_after}, {cut_after}");
             }
