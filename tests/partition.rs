@@ -133,6 +133,10 @@ fn a_reader_can_wait_for_records() {
         thread.join().unwrap()
     };
     ended_by(&|| assert_eq!(log.truncate(50).unwrap(), 50)).unwrap();
+    let mut beyond = log.read(51);
+    assert_eq!(beyond.readable().wait_timeout(Duration::ZERO).unwrap(), Some(()));
+    assert_kind(ErrorKind::OutOfRange, beyond.next().unwrap());
+    assert_kind(ErrorKind::InvalidInput, beyond.readable().wait());
     assert_kind(ErrorKind::Closed, ended_by(&|| log.close().unwrap()));
 }
 

@@ -8,7 +8,7 @@ use crate::receipt::{Appended, Durability, Pending, Receipt};
 use crate::record::{Records, Timestamp};
 use crate::segment::{Frames, Name, Segment};
 use crate::wait::Watermark;
-use crate::{ErrorKind, Result};
+use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -204,8 +204,9 @@ impl Reader {
 
     /// A receipt that is done when the log has records at the reader's position.
     ///
-    /// Use it to follow a log without a [`Consumer`](crate::Consumer): wait for it, await it, or give it a time-out. It is also done when a
-    /// truncation has removed the position, so that the next read says so. It does not look at [`until`](Self::until).
+    /// Use it to follow a log without a [`Consumer`](crate::Consumer): wait for it, await it, or give it a time-out. Take a new one for each
+    /// wait. It is also done if the position is beyond the end or was truncated, so that the next read says so. It does not look at
+    /// [`until`](Self::until).
     ///
     #[doc = example!(abc)]
     /// let mut reader = log.read(3);
@@ -216,8 +217,12 @@ impl Reader {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// By the receipt: as for [`Partition::poll_readable`].
+    /// By the receipt: `InvalidInput` if the reader has returned an error, and was not moved since. Otherwise as for
+    /// [`Partition::poll_readable`].
     pub fn readable(&self) -> Receipt<()> {
+        if self.has_failed {
+            return Receipt::done(Err(Error::new(ErrorKind::InvalidInput, "the reader has failed: call `seek` to go on")));
+        }
         let passed = Appended { offset: 0, next_offset: self.position, truncations: self.truncations };
         let log = Partition { inner: self.inner.clone() };
         Receipt::pending(Arc::new(Readable { log, passed, level: self.level, changes: Arc::default() }), 0)
@@ -385,7 +390,9 @@ impl Pending<()> for Readable {
         let Self { log, passed, level, changes } = self;
         loop {
             let seen = changes.0.get();
-            if log.poll_readable(passed.next_offset, *level, &changes.clone().into())? || log.has_lost(passed) {
+            let is_readable = log.poll_readable(passed.next_offset, *level, &changes.clone().into())?;
+            // Behind the end, the reader would leave out the records that fill the gap.
+            if is_readable || passed.next_offset > log.inner.end.get() || log.has_lost(passed) {
                 return Ok(Some(()));
             }
             if !changes.0.wait(seen + 1, waker) {
