@@ -73,8 +73,8 @@ impl Assigned {
         let topic = options.broker.topic(&self.partition.topic)?;
         let committed = group.and_then(|group| group.offsets.committed(&group.name, &self.partition, topic.id()));
         let committed = committed.map(|committed| committed.offset);
-        // The rebalance function sees this position if the partition cannot be opened now.
-        self.position = committed.unwrap_or(0);
+        // The program sees this position if the partition cannot be opened now.
+        self.position = if let Some(StartAt::Offset(offset)) = self.start { offset } else { committed.unwrap_or(0) };
         let log = topic.partition_here(self.partition.partition)?;
         #[cfg(feature = "cluster")]
         if !log.poll_copy(&self.signal.clone().into())? {
