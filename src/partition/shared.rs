@@ -74,7 +74,7 @@ pub(crate) struct Shared {
     limits: Limits,
     pub(crate) random: Mutex<Rng>,
     partitions: Mutex<Vec<Weak<Inner>>>,
-    /// The segments that are open for appends.
+    /// The segments that are open for appends, and the files `state` that are kept open with them.
     open_files: AtomicUsize,
     /// `open_files_max`, or less after the system has refused to open a file.
     open_files_max: AtomicUsize,

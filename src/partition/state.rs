@@ -58,7 +58,7 @@ pub(crate) struct Synced {
     pub(crate) time_of_day: Timestamp,
 }
 
-/// The file, as it was read or written last. It is opened only while it is used.
+/// The file, as it was read or written last. This value does not keep it open.
 #[derive(Debug)]
 pub(crate) struct StateFile {
     pub(super) directory: Arc<dyn Directory>,
