@@ -114,7 +114,7 @@ impl ProducerOptions {
 
         /// How long a send may wait if the disk is far behind.
         ///
-        /// The default is a minute. With zero, a send returns `BufferFull` at once, as a `try_send` would. That suits async code.
+        /// The default is a minute. With zero, a send returns `BufferFull` instead of waiting for room. It may still write to the file.
         ///
         #[doc = setter_example!(broker)]
         /// // A web server prefers the error `BufferFull` to a request that hangs.
