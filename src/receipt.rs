@@ -143,27 +143,25 @@ impl Drop for Refused {
 struct Flushing {
     own: Receipt<()>,
     first_error: FirstError,
-    /// No other flush returns this error, but this one returns it each time that it is asked.
-    error: OnceLock<Error>,
+    /// No other flush returns the same error. This one gives the same answer each time that it is asked.
+    result: OnceLock<Result<()>>,
 }
 
 impl Pending<()> for Flushing {
     fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<()>> {
-        if let Some(error) = self.error.get() {
-            return Err(error.clone());
+        if self.result.get().is_none()
+            && let Some(own) = self.own.finish(waker).transpose()
+        {
+            self.result.get_or_init(|| self.first_error.lock().take().map_or(own, Err));
         }
-        let result = match self.own.finish(waker) {
-            Ok(None) => Ok(None),
-            own => self.first_error.lock().take().map_or(own, Err),
-        };
-        result.inspect_err(|error| drop(self.error.set(error.clone())))
+        self.result.get().cloned().transpose()
     }
 }
 
 impl Receipt<()> {
     /// The receipt of a flush that is done with this one.
     pub(crate) fn into_flush(self, first_error: FirstError) -> Self {
-        Self::pending(Arc::new(Flushing { own: self, first_error, error: OnceLock::new() }), 0)
+        Self::pending(Arc::new(Flushing { own: self, first_error, result: OnceLock::new() }), 0)
     }
 }
 

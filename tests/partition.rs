@@ -93,8 +93,10 @@ fn a_flush_returns_the_error_of_a_dropped_receipt() {
     let log = Partition::options().batch_bytes_max(1024).open_in(SimDisk::new(1).root()).unwrap();
     let refused = || log.append([Record::new(&[0; 2000])]);
     assert_eq!(refused().wait().unwrap_err().kind(), ErrorKind::TooLarge);
-    log.flush().wait().unwrap();
+    let earlier = log.flush();
+    assert_eq!(earlier.wait_timeout(HOUR).unwrap(), Some(()));
     drop(refused());
+    earlier.wait().unwrap();
     let flush = log.flush();
     assert_kind(ErrorKind::TooLarge, flush.wait_timeout(HOUR));
     assert_kind(ErrorKind::TooLarge, flush.wait());
