@@ -101,7 +101,7 @@ impl BrokerOptions {
         ///
         /// The default is 512 MiB.
         ///
-        /// At half of this limit, the background thread begins to sync. Above the limit, an append waits for the disk, whatever its durability is.
+        /// At 3/4 of this limit, the background thread begins to sync. Above the limit, an append waits for the disk, whatever its durability is.
         ///
         #[doc = setter_example!()]
         /// // On a slow memory card, a small limit keeps each sync short.

@@ -52,10 +52,10 @@ fn the_background_thread_syncs_before_appends_have_to() {
     // The first segment is synced at once.
     log.append([Record::new("first")]).wait().unwrap();
     std::thread::sleep(Duration::from_millis(50));
-    (0..600).for_each(|_| drop(log.append([Record::new(&[0; 1000])])));
+    (0..750).for_each(|_| drop(log.append([Record::new(&[0; 1000])])));
     let started = Instant::now();
     while log.durable_offset() <= 1 {
-        assert!(started.elapsed() < Duration::from_secs(20), "more than half of the limit waits for a sync");
+        assert!(started.elapsed() < Duration::from_secs(20), "more than 3/4 of the limit wait for a sync");
         std::thread::sleep(Duration::from_millis(1));
     }
 }

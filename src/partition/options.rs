@@ -250,7 +250,7 @@ impl PartitionOptions {
         ///
         /// The default is 512 MiB.
         ///
-        /// At half of this limit, the background thread begins to sync. Above the limit, an append waits for the disk, whatever its durability is.
+        /// At 3/4 of this limit, the background thread begins to sync. Above the limit, an append waits for the disk, whatever its durability is.
         ///
         #[doc = setter_example!(options)]
         /// let log = options.unsynced_bytes_max(4096).durability(Durability::Written).open_in(disk.root())?;

@@ -173,11 +173,11 @@ impl Shared {
         self.unsynced_bytes.load(Relaxed) > self.limits.unsynced_bytes_max
     }
 
-    /// Whether a partition with `own_bytes` unsynced should be synced now: half of `unsynced_bytes_max` is used, and its share is worth a
+    /// Whether a partition with `own_bytes` unsynced should be synced now: 3/4 of `unsynced_bytes_max` are used, and its share is worth a
     /// sync. With more than 64 equally busy partitions, appends can still reach the limit.
     pub(super) fn needs_sync(&self, own_bytes: u64) -> bool {
         let most = self.limits.unsynced_bytes_max;
-        self.unsynced_bytes.load(Relaxed) > most / 2 && own_bytes > most / 64
+        self.unsynced_bytes.load(Relaxed) > most / 4 * 3 && own_bytes > most / 64
     }
 
     /// Whether `disk_bytes_max` is set.
