@@ -406,6 +406,7 @@ impl Segment {
     }
 
     /// Makes a batch visible that lies in the file from `position` to `end`.
+    #[inline(always)]
     fn add(&self, batch: BatchRef<'_>, time: u32, position: u32, end: u32) {
         if position / INDEX_STEP != end / INDEX_STEP {
             self.add_to_index(batch.base_offset(), position);

@@ -10,7 +10,7 @@ use super::decode::{Entry, Span, decode_records};
 use super::{Header, Record, TimestampSource};
 use crate::clock::Timestamp;
 use crate::{Error, ErrorKind, Result};
-use std::fmt;
+
 use std::ops::Range;
 
 /// Bytes in front of each batch that belong to the segment.
@@ -92,25 +92,12 @@ pub struct Batch {
 
 impl Default for Batch {
     fn default() -> Self {
-        let (end, header_fields) = (FRAME_LEN + BATCH_HEADER_LEN, Default::default());
-        Self {
-            buffer: Vec::new(),
-            end,
-            count: 0,
-            untimed: 0,
-            lacks_keys: false,
-            base_timestamp: 0,
-            max_timestamp: 0,
-            header_fields,
-        }
+        let (buffer, end, header_fields) = (Vec::new(), FRAME_LEN + BATCH_HEADER_LEN, Default::default());
+        Self { buffer, end, count: 0, untimed: 0, lacks_keys: false, base_timestamp: 0, max_timestamp: 0, header_fields }
     }
 }
 
-impl fmt::Debug for Batch {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Batch").field("len", &self.count).field("bytes", &self.end).finish_non_exhaustive()
-    }
-}
+debug!(Batch, |batch| len: batch.count, bytes: batch.end);
 
 impl Batch {
     /// An empty batch.
@@ -160,11 +147,12 @@ impl Batch {
     fn add(&mut self, record: &Record<'_>, timestamp_delta: i64) {
         self.lacks_keys |= record.key.is_none();
         let bytes_len = record.bytes_len();
-        let end_max = self.end + bytes_len + FIELDS_LEN_MAX;
-        if end_max > self.buffer.len() {
-            self.grow(end_max);
-        }
-        let to = &mut self.buffer[self.end..];
+        let len_max = bytes_len.saturating_add(FIELDS_LEN_MAX);
+        let to = match self.buffer.get_mut(self.end..) {
+            Some(to) if to.len() >= len_max => to,
+            // By this length, the compiler knows that the fields fit.
+            _ => &mut grow(&mut self.buffer, self.end + len_max)[self.end..][..len_max],
+        };
         // The record begins with its length, which is known at last. The space for it is right unless the other fields are long.
         let body = varint_len(bytes_len + 7);
         to[body] = 0; // attributes
@@ -186,11 +174,6 @@ impl Batch {
         }
         self.end += right_body + len;
         self.count += 1;
-    }
-
-    #[cold]
-    fn grow(&mut self, len: usize) {
-        self.buffer.resize(len.next_power_of_two(), 0);
     }
 
     /// The number of records.
@@ -239,9 +222,10 @@ impl Batch {
         if self.untimed > 0 {
             if self.untimed < self.count {
                 let (untimed, all) = (self.untimed, self.count);
-                let message =
-                    format!("{untimed} of {all} records in the batch have no timestamp: give one to all of them or to none");
-                return Err(Error::new(ErrorKind::InvalidInput, message));
+                bail!(
+                    InvalidInput,
+                    "{untimed} of {all} records in the batch have no timestamp: give one to all of them or to none"
+                );
             }
             (self.base_timestamp, self.max_timestamp) = (now.as_millis(), now.as_millis());
         }
@@ -298,8 +282,14 @@ pub(crate) fn place(framed: &mut [u8], offset: u64, leader_epoch: u32) {
     put(framed, FRAME_LEN + LEADER_EPOCH, leader_epoch.to_be_bytes());
 }
 
+#[cold]
+fn grow(buffer: &mut Vec<u8>, len: usize) -> &mut [u8] {
+    buffer.resize(len.next_power_of_two(), 0);
+    buffer
+}
+
 /// Writes the fields that depend on all others.
-#[inline]
+#[inline(always)]
 fn seal(batch: &mut [u8]) {
     let length = (batch.len() - LENGTH - 4) as u32;
     put(batch, LENGTH, length.to_be_bytes());
@@ -308,7 +298,7 @@ fn seal(batch: &mut [u8]) {
 }
 
 /// The checksum of a batch. It covers everything that the producer made.
-#[inline]
+#[inline(always)]
 pub(super) fn checksum(batch: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(&batch[ATTRIBUTES..])
 }
@@ -324,6 +314,7 @@ fn zigzag(value: i64) -> u64 {
 }
 
 /// The length of a varint that holds the length `len`.
+#[inline]
 fn varint_len(len: usize) -> usize {
     match len {
         0..0x40 => 1,
@@ -345,7 +336,8 @@ fn put_varint(to: &mut [u8], at: usize, value: u64) -> usize {
         put(to, at, [value as u8 | 0x80, (value >> 7) as u8]);
         return at + 2;
     }
-    put_long_varint(to, at, value)
+    // A varint has at most 10 bytes. The compiler can leave out checks if it knows that.
+    at + (put_long_varint(to, at, value) - at).min(10)
 }
 
 #[cold]
