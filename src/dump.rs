@@ -116,6 +116,10 @@ fn damage(position: impl Into<u64>, why: impl fmt::Display) -> Part {
 
 fn dump_segment(file: Arc<dyn File>, name: Name, detail: Detail, show: &mut dyn FnMut(Part)) -> Result<()> {
     let (segment, header_damage) = Segment::open_damaged(file, name)?;
+    if segment.is_prepared() {
+        show(no_batch(&segment, 0..segment.file_len()?, false)?);
+        return Ok(());
+    }
     let (sequence, base_offset, previous_end) = (segment.sequence, segment.base_offset, segment.previous_end);
     let header = format!("header sequence={sequence} base_offset={base_offset} previous_end={previous_end}");
     show(header_damage.map_or_else(|| part(0_u32, header), |why| damage(0_u32, why)));

@@ -196,12 +196,20 @@ impl IndexEntry {
 }
 
 impl Segment {
-    /// Creates the file of the segment behind `last`. Nothing is synced here.
-    pub(crate) fn create(directory: &dyn Directory, last: Option<&Self>, base_offset: u64, salt: u64) -> Result<Arc<Self>> {
+    /// Creates the file of the segment behind `last`, without a header. Nothing is synced here.
+    ///
+    /// The result can only reserve space, until [`Segment::start`] makes a segment of it. Recovery removes such a file.
+    pub(crate) fn create(directory: &dyn Directory, last: Option<&Self>) -> Result<Arc<Self>> {
+        let name = Name::New(last.map_or(1, |last| last.sequence + 1));
+        Ok(Arc::new(Self::new(directory.create(&name.to_string())?, name, &[0; HEADER_LEN as usize])))
+    }
+
+    /// Writes the header into a file from [`Segment::create`], and returns the segment. It follows on `last`.
+    pub(crate) fn start(&self, last: Option<&Self>, base_offset: u64, salt: u64) -> Result<Arc<Self>> {
+        // No zeros may come after the header.
+        self.reserve_no_more();
         let (sequence, previous_end) = last.map_or((1, 0), |last| (last.sequence + 1, last.end()));
-        let name = Name::New(sequence);
-        let file = directory.create(&name.to_string())?;
-        Self::begin(file, name, [sequence, base_offset, salt], previous_end, 0)
+        Self::begin(self.file.clone(), self.name(), [sequence, base_offset, salt], previous_end, 0)
     }
 
     /// `numbers`: the sequence, the base offset and the salt.
@@ -277,6 +285,11 @@ impl Segment {
     /// Whether the segment was synced at least once, by its name.
     pub(crate) fn was_synced(&self) -> bool {
         !matches!(self.name(), Name::New(_))
+    }
+
+    /// Whether the file is one from [`Segment::create`], which has no header yet.
+    pub(crate) fn is_prepared(&self) -> bool {
+        !self.has_header && self.salt == 0 && !self.was_synced()
     }
 
     /// The position behind the last batch.
@@ -913,7 +926,7 @@ mod tests {
     /// The background thread may come late.
     #[test]
     fn a_sealed_segment_grows_no_more() -> Result<()> {
-        let segment = Segment::create(&*SimDisk::new(1).root(), None, 0, 1)?;
+        let segment = Segment::create(&*SimDisk::new(1).root(), None)?.start(None, 0, 1)?;
         segment.reservation.want(5 << 20);
         segment.clone().run();
         assert_eq!(segment.file_len()?, 5 << 20);

@@ -89,6 +89,44 @@ fn a_burst_is_synced_when_many_files_are_full_or_a_second_is_over() {
 }
 
 #[test]
+fn the_next_file_of_a_fast_log_is_prepared_and_is_no_damage() {
+    let open = |disk: &SimDisk| {
+        // The clock stands still, so the log grows fast.
+        let options = Partition::options().clock(Clock::manual(Timestamp::from_millis(0))).segment_bytes_max(6 << 20);
+        options.durability(Durability::Written).open_in(disk.root()).unwrap()
+    };
+    let len_of = |disk: &SimDisk, name| disk.files().into_iter().find(|(path, _)| path.ends_with(name)).map(|(_, len)| len);
+    let disk = SimDisk::new(1);
+    let log = open(&disk);
+    // Six of these fill a file.
+    let append = |count| (0..count).for_each(|_| drop(log.append([Record::new(&vec![7; 1_000_000])])));
+    append(6);
+    let started = Instant::now();
+    while len_of(&disk, "new-2") != Some(4 << 20) {
+        assert!(started.elapsed() < Duration::from_secs(20), "{:?}", disk.files());
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    log.flush().wait().unwrap();
+    assert_eq!(log.verify().unwrap(), []);
+    // Damage of the last batch is found where it is.
+    disk.flip_bit("/tail-1", 5_900_000, 0).unwrap();
+    assert_eq!(log.verify().unwrap().iter().map(|damage| (&*damage.file, damage.offset)).collect::<Vec<_>>(), [("tail-1", 5)]);
+    disk.flip_bit("/tail-1", 5_900_000, 0).unwrap();
+    for image in [disk.after_kill(), disk.after_power_cut()] {
+        assert_eq!((read(&open(&image), 0).len(), len_of(&image, "new-2")), (6, None));
+    }
+
+    // The prepared file gets the next records. The one behind it is not left when the log is closed.
+    let creations = disk.count(Operation::Create);
+    append(6);
+    assert_eq!(disk.count(Operation::Create), creations + 1);
+    assert!(len_of(&disk, "new-3").is_some());
+    log.close().unwrap();
+    assert_eq!(len_of(&disk, "new-3"), None);
+    assert_eq!(read(&open(&disk.after_power_cut()), 0).len(), 12);
+}
+
+#[test]
 fn a_flush_returns_the_error_of_a_dropped_receipt() {
     let log = Partition::options().batch_bytes_max(1024).open_in(SimDisk::new(1).root()).unwrap();
     let refused = || log.append([Record::new(&[0; 2000])]);

@@ -85,14 +85,9 @@ impl Window {
         true
     }
 
-    /// Leaves the next writes to system calls, because the file is about to be synced.
-    pub(crate) fn begin_system_calls(&mut self) {
-        self.system_calls = 0;
-    }
-
-    /// Copies all further writes, because no sync will come soon.
-    pub(crate) fn end_system_calls(&mut self) {
-        self.system_calls = SYSTEM_CALLS;
+    /// If the file will be synced soon, the next writes are left to system calls. If not, all are copied.
+    pub(crate) fn expect_sync(&mut self, is_soon: bool) {
+        self.system_calls = if is_soon { 0 } else { SYSTEM_CALLS };
     }
 }
 
@@ -210,7 +205,7 @@ mod tests {
     #[test]
     fn bytes_stay_while_the_window_moves() -> Result<()> {
         let (file, reservation, mut window) = (&*mapped_file("moves")?, Reservation::default(), Window::default());
-        window.end_system_calls();
+        window.expect_sync(false);
         // Each write reaches over the end of a large page. The last ones need another map.
         let places = (1..FAST_MAP_LEN / LARGE_PAGE + 8).map(|page| (page * LARGE_PAGE - 2, (page + 1) * LARGE_PAGE));
         for (at, reserved) in places.clone() {

@@ -47,6 +47,8 @@ pub(super) struct Writer {
     /// The segments that are not complete, in order. Batches go to the last one. If there is none, the partition is at rest: its last segment
     /// is sealed and closed.
     pub(super) tails: Vec<Arc<Segment>>,
+    /// The file of the next segment, if its space is reserved in advance. It has no header yet.
+    pub(super) next: Option<Arc<Segment>>,
     /// The file `state` exists.
     pub(super) has_state: bool,
     /// This file after its creation. The first sync needs it, and the system might refuse to open it again.
@@ -452,11 +454,17 @@ impl Inner {
         }
         writer.is_rarely_synced |= writer.unsynced_bytes > RARE_SYNC;
         if writer.is_rarely_synced {
-            writer.window.end_system_calls();
+            writer.window.expect_sync(false);
         }
         if step == LARGE_PAGE {
             let window = writer.is_rarely_synced.then_some(&mut writer.window);
             active.reserve_soon(window, (reserved + RESERVED_AHEAD).min(segment_bytes_max), &self.shared.timer);
+            let is_nearly_full = segment_bytes_max >= RESERVED_AHEAD && reserved + RESERVED_AHEAD > segment_bytes_max;
+            if is_nearly_full && writer.next.is_none() && self.shared.has_spare_files() {
+                // After an error, the append that needs the file tries it again.
+                writer.next = Segment::create(&*self.directory, Some(&active)).ok().inspect(|_| self.shared.add_files(1));
+                writer.next.iter().for_each(|next| next.reserve_soon(None, RESERVED_AHEAD, &self.shared.timer));
+            }
         }
         Ok(None)
     }
@@ -489,7 +497,11 @@ impl Inner {
     pub(super) fn begin_segment(&self, writer: &mut Writer) -> Result<()> {
         let last = writer.tails.last().cloned();
         let salt = self.shared.random.lock().u64(..);
-        let create = || Segment::create(&*self.directory, last.as_deref(), self.end.get(), salt);
+        let mut next = writer.next.take().inspect(|_| self.shared.remove_files(1));
+        let mut create = || {
+            let file = next.take().map_or_else(|| Segment::create(&*self.directory, last.as_deref()), Ok)?;
+            file.start(last.as_deref(), self.end.get(), salt)
+        };
         let segment = match (create(), &last) {
             (Err(error), Some(last)) if error.kind() == ErrorKind::NoSpace => {
                 // The space that was reserved for the last segment may be enough for the next one.
@@ -539,12 +551,12 @@ impl Writer {
     pub(super) fn close(&mut self, shared: &Shared) {
         if shared.check().is_ok() {
             // From now on, others may write to the files. In a forked child, there is no thread that could do it.
-            self.tails.iter().for_each(|tail| tail.reserve_no_more());
+            self.tails.iter().chain(&self.next).for_each(|tail| tail.reserve_no_more());
         }
-        shared.remove_files(self.tails.len() + self.new_state.take().iter().chain(&self.mark_file.take()).count());
+        let state_files = self.new_state.take().iter().chain(&self.mark_file.take()).count();
+        shared.remove_files(self.tails.len() + self.next.iter().len() + state_files);
         shared.unsynced_bytes.fetch_sub(std::mem::take(&mut self.unsynced_bytes), Ordering::Relaxed);
-        self.tails.clear();
-        self.window = Window::default();
+        (self.tails, self.next, self.window) = Default::default();
         (self.position, self.reserved, self.sync_delay) = (0, 0, Some(SYNC_DELAY));
     }
 }

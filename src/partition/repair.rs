@@ -171,6 +171,9 @@ impl Survey<'_> {
             // Without a file, it has another name now, or is deleted.
             let Some(file) = unless(ErrorKind::NotFound, directory.open_read_only(&name.to_string()))? else { continue };
             let (segment, header_damage) = Segment::open_damaged(file, name)?;
+            if segment.is_prepared() {
+                return self.finish(&state, limit, last);
+            }
             let (sequence, base_offset) = match (name, &header_damage) {
                 (_, None) => (segment.sequence, Some(segment.base_offset)),
                 (Name::Complete(offset) | Name::Merged(offset, _), _) => (last.map_or(1, |(last, _)| last + 1), Some(offset)),
@@ -289,7 +292,8 @@ impl Copy {
                 last.sync(&*self.directory)?;
                 last.complete(&*self.directory)?;
             }
-            self.segment = Some(Segment::create(&*self.directory, self.segment.as_deref(), base_offset, fastrand::u64(..))?);
+            let last = self.segment.as_deref();
+            self.segment = Some(Segment::create(&*self.directory, last)?.start(last, base_offset, fastrand::u64(..))?);
             self.is_full = false;
         }
         self.segment.as_ref().expect("it was just created").append(&mut Window::default(), framed, time)

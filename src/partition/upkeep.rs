@@ -234,9 +234,7 @@ impl Inner {
         };
         writer.sync_delay = Some(SYNC_DELAY);
         writer.is_rarely_synced = writer.unsynced_bytes > RARE_SYNC;
-        if !writer.is_rarely_synced {
-            writer.window.begin_system_calls();
-        }
+        writer.window.expect_sync(!writer.is_rarely_synced);
         let time = writer.clock.at(self.shared.schedule.clock.now());
         let (tails, mark_file) = (writer.tails.clone(), self.mark_file(writer));
         Some(Unsynced { tails, mark, mark_file, time, bytes: std::mem::take(&mut writer.unsynced_bytes) })
@@ -348,6 +346,8 @@ impl Inner {
             let Some(unsynced) = self.take_unsynced(&mut writer) else { return Ok(()) };
             self.sync_files(upkeep, unsynced)?;
             self.seal(&writer.tails[0], Segment::seal)?;
+            // If this fails, the next open removes the file.
+            let _ = writer.next.as_ref().map(|next| self.directory.remove(&next.name().to_string()));
             writer.close(&self.shared);
             return Ok(());
         }
