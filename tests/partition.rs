@@ -127,6 +127,21 @@ fn the_next_file_of_a_fast_log_is_prepared_and_is_no_damage() {
 }
 
 #[test]
+fn the_file_state_stays_open_only_while_files_are_plentiful() {
+    for (open_files_max, opens) in [(100, 0), (4, 10)] {
+        let disk = SimDisk::new(1);
+        let broker =
+            Broker::options().maintenance(Maintenance::Manual).open_files_max(open_files_max).open_in(disk.root()).unwrap();
+        let log = broker.create_topic("t", TopicOptions::new()).unwrap().partition(0).unwrap();
+        let append = || assert!(log.append([Record::new("42")]).wait().is_ok());
+        append();
+        let before = disk.count(Operation::Open);
+        (0..10).for_each(|_| append());
+        assert_eq!(disk.count(Operation::Open) - before, opens);
+    }
+}
+
+#[test]
 fn a_flush_returns_the_error_of_a_dropped_receipt() {
     let log = Partition::options().batch_bytes_max(1024).open_in(SimDisk::new(1).root()).unwrap();
     let refused = || log.append([Record::new(&[0; 2000])]);
@@ -167,10 +182,11 @@ fn a_reader_can_wait_for_records() {
     let ended_by = |change: &dyn Fn()| {
         let receipt = log.read(log.log_end_offset()).readable();
         assert_eq!(receipt.wait_timeout(Duration::from_millis(5)).unwrap(), None);
-        let thread = std::thread::spawn(move || receipt.wait());
+        let (sender, result) = std::sync::mpsc::channel();
+        std::thread::spawn(move || sender.send(receipt.wait()));
         std::thread::sleep(Duration::from_millis(20));
         change();
-        thread.join().unwrap()
+        result.recv_timeout(Duration::from_secs(20)).expect("the wait ends")
     };
     ended_by(&|| assert_eq!(log.truncate(50).unwrap(), 50)).unwrap();
     let mut beyond = log.read(51);
