@@ -115,6 +115,7 @@ impl ProducerOptions {
         /// How long a send may wait if the disk is far behind.
         ///
         /// The default is a minute. With zero, a send returns `BufferFull` instead of waiting for room. It may still write to the file.
+        /// With [`Maintenance::Manual`], no other thread makes room. Then the send syncs, however long that takes.
         ///
         #[doc = setter_example!(broker)]
         /// // A web server prefers the error `BufferFull` to a request that hangs.
