@@ -376,9 +376,10 @@ impl Producer {
         if let Err(error) = self.inner.options.broker.check() {
             return Receipt::done(Err(error));
         }
-        let mut open: Vec<_> = self.inner.partitions.lock().batches().cloned().collect();
-        // Last, because it returns its error until it is reopened, and would hide those of others.
-        open.sort_by_cached_key(|open| open.log.has_failed());
+        let all: Vec<_> = self.inner.partitions.lock().batches().cloned().collect();
+        // One that has failed comes last, because it returns its error until it is reopened, and would hide those of others.
+        let (mut open, failed): (Vec<_>, Vec<_>) = all.into_iter().partition(|open| !open.log.has_failed());
+        open.extend(failed);
         open.iter().for_each(|open| open.append());
         let unflushed = open.into_iter().rev().map(|open| {
             let (mut state, records) = (open.state.lock(), open.log.all_appended());

@@ -302,7 +302,7 @@ impl Consumer {
             positions.insert(assigned.partition.clone(), assigned.position);
             self.partitions.push(assigned);
         }
-        self.partitions.sort_by(|one, other| one.partition.cmp(&other.partition));
+        self.sort_partitions();
         self.options.on_rebalance.clone().lock()(Rebalance::Assigned(&mut positions));
         for assigned in &mut self.partitions {
             if let Some(position) = positions.get(&assigned.partition).filter(|position| **position != assigned.position) {
@@ -328,6 +328,10 @@ impl Consumer {
         if !self.options.broker.is_replicated() {
             let _ = committed.and_then(Receipt::wait);
         }
+    }
+
+    fn sort_partitions(&mut self) {
+        self.partitions.sort_unstable_by(|one, other| one.partition.cmp(&other.partition));
     }
 
     /// The place of a partition in `partitions`.

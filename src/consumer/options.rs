@@ -537,7 +537,10 @@ impl ConsumerOptions {
             assigned.open(&consumer.options, consumer.group.as_ref())?;
             consumer.partitions.push(assigned);
         }
-        consumer.partitions.sort_by(|one, other| one.partition.cmp(&other.partition));
+        consumer.sort_partitions();
+        if let Some(pair) = consumer.partitions.windows(2).find(|pair| pair[0].partition == pair[1].partition) {
+            bail!(InvalidInput, "{} is assigned twice", pair[0].partition);
+        }
         let options = &consumer.options;
         if let Some((group, subscription)) = consumer.group.as_ref().zip(options.subscription.as_ref()) {
             let profile = Profile {
@@ -558,7 +561,6 @@ impl ConsumerOptions {
 
     fn check(&self) -> Result<()> {
         let Self { poll_records_max, poll_bytes_max, partition_bytes_max, auto_commit_every, .. } = *self;
-        let mut seen = BTreeSet::new();
         let problem = match (&self.subscription, &self.group, self.member_option) {
             (None, ..) if self.assigned.is_empty() => "a consumer needs `assign`, or `group` and `subscribe`".to_owned(),
             (Some(_), ..) if !self.assigned.is_empty() => "`assign` and `subscribe` exclude each other".to_owned(),
@@ -569,10 +571,7 @@ impl ConsumerOptions {
                 "`poll_records_max`, `poll_bytes_max` and `partition_bytes_max` must be at least 1".to_owned()
             }
             _ if self.poll_interval_max.is_zero() => "`poll_interval_max` must be longer than zero".to_owned(),
-            _ => match self.assigned.iter().find(|partition| !seen.insert(TopicPartition::clone(partition))) {
-                Some(partition) => format!("{partition} is assigned twice"),
-                None => return Ok(()),
-            },
+            _ => return Ok(()),
         };
         Err(Error::new(ErrorKind::InvalidInput, problem))
     }

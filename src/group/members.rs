@@ -296,10 +296,12 @@ impl Members {
         // The owners hear that a deleted topic is gone. Its name may already belong to a new one.
         let id_in = |topics: &BTreeMap<Arc<str>, TopicFacts>, name: &str| topics.get(name).map(|facts| facts.id);
         let is_same = |topic: &str| id_in(&before, topic) == id_in(&self.topics, topic);
-        let places = std::mem::take(&mut self.places).into_iter();
-        let (kept, gone): (BTreeMap<_, _>, _) = places.partition(|(partition, _)| is_same(&partition.topic));
-        self.places = kept;
-        gone.into_values().filter_map(|place| place.owner).for_each(|owner| self.call(owner.member));
+        let mut losers = Vec::new();
+        self.places.retain(|partition, place| {
+            losers.extend(place.owner.filter(|_| !is_same(&partition.topic)));
+            is_same(&partition.topic)
+        });
+        losers.into_iter().for_each(|owner| self.call(owner.member));
         self.reassign();
     }
 
@@ -464,7 +466,7 @@ impl Members {
                 members[index].1.partitions.push(partition.clone());
             }
         }
-        members.sort_by_key(|(_, member)| (member.instance_id.is_none(), member.instance_id.clone()));
+        members.sort_unstable_by_key(|(id, member)| (member.instance_id.is_none(), member.instance_id.clone(), *id));
         members
     }
 }

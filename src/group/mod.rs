@@ -23,7 +23,7 @@ use crate::partition::Partition;
 use crate::record::TopicPartition;
 use crate::schedule::{Schedule, Work};
 use crate::topic::check_name;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::task::Waker;
@@ -232,7 +232,8 @@ impl Groups {
             state = if state == GroupState::Empty { GroupState::Stable } else { state };
             members.extend(others.iter().cloned());
         }
-        let mut owners: BTreeMap<_, _> = self.offsets.partitions(&name).into_iter().map(|partition| (partition, None)).collect();
+        let mut owners = BTreeMap::new();
+        owners.extend(self.offsets.partitions(&name).into_iter().map(|partition| (partition, None)));
         for member in &members {
             owners.extend(member.partitions.iter().map(|partition| (partition.clone(), Some(member.member_id.clone()))));
         }
@@ -256,13 +257,8 @@ impl Group {
         let mut members = self.members.lock();
         let (now, planned, was_empty) = (self.timer.clock.now(), members.next_expiry, members.is_empty());
         let result = act(&mut members, now);
-        self.tell(members, now, planned, was_empty);
-        result
-    }
+        // Everybody hears of the change who has to know it.
 
-    /// Tells everybody who has to know of a change. Before it, the members had `planned` to expire at this time, and there were none if
-    /// `was_empty`.
-    fn tell(self: &Arc<Self>, mut members: MutexGuard<'_, Members>, now: Duration, planned: Option<Duration>, was_empty: bool) {
         if members.is_empty() != was_empty {
             self.offsets.set_has_members(&self.name, was_empty);
         }
@@ -278,6 +274,7 @@ impl Group {
             self.timer.add(next.saturating_sub(now), Arc::downgrade(self));
         }
         wakers.into_iter().for_each(Waker::wake);
+        result
     }
 }
 

@@ -912,8 +912,8 @@ impl Inner {
             }
             upkeep.state = state;
             // If only a mark has changed, the complete files are the same.
-            let facts = |(base_offset, slot): (&u64, &Slot)| (*base_offset, (slot.name, slot.facts));
-            let known: BTreeMap<_, _> = self.segments.lock().iter().filter(|_| old == new).map(facts).collect();
+            let facts = |(base_offset, slot): (&u64, &Slot)| (*base_offset, slot.name, slot.facts);
+            let known: Vec<_> = self.segments.lock().iter().filter(|_| old == new).map(facts).collect();
             // The writer may have renamed or removed a file.
             let Some(()) = unless(ErrorKind::NotFound, self.recover(&mut upkeep, &mut writer))? else { continue };
             if self.is_same_topic.get().is_some_and(|is_same_topic| !is_same_topic()) {
@@ -921,8 +921,13 @@ impl Inner {
                 self.stop(Error::new(ErrorKind::Closed, "the topic was deleted"));
                 return self.check();
             }
-            for (base_offset, slot) in self.segments.lock().iter_mut().filter(|(_, slot)| slot.name.is_complete()) {
-                slot.facts = known.get(base_offset).filter(|(name, _)| *name == slot.name).and_then(|(_, facts)| *facts);
+            for (base_offset, name, facts) in known.into_iter().filter(|(_, name, _)| name.is_complete()) {
+                self.segments
+                    .lock()
+                    .get_mut(&base_offset)
+                    .filter(|slot| slot.name == name)
+                    .into_iter()
+                    .for_each(|slot| slot.facts = facts);
             }
             // What looks like damage may be a truncation that goes on at this moment, or a file that is being renamed.
             let is_sure =

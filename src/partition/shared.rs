@@ -13,7 +13,7 @@ use crate::{Error, ErrorKind, Result};
 use fastrand::Rng;
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
-use std::cmp::Reverse;
+
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -303,7 +303,7 @@ impl Shared {
     fn delete_oldest(&self) -> bool {
         let partitions = self.partitions();
         let mut oldest: Vec<_> = partitions.iter().filter_map(|partition| Some((partition.oldest()?, partition))).collect();
-        oldest.sort_by_key(|((age, _), _)| Reverse(*age));
+        oldest.sort_by_cached_key(|((age, _), _)| u64::MAX - u64::from(*age));
         // After a conflict, the files are others than before, and the caller looks again.
         let is_refused = |error: Error| error.kind() != ErrorKind::Conflict;
         oldest.iter().any(|((_, next), partition)| !partition.delete_first(*next).is_err_and(is_refused))
