@@ -11,6 +11,12 @@
 //!     join and poll a group, commit   Group, OffsetLog
 //! ```
 
+mod replicated;
+
+pub(crate) use replicated::Peers;
+#[cfg(feature = "cluster")]
+pub(crate) use replicated::{CLUSTER_DIRECTORY, WeakBroker};
+
 use crate::clock::Clock;
 use crate::disk::{Directory, Lock, RealDirectory, WriteMode};
 use crate::error::unless;
@@ -19,9 +25,7 @@ use crate::group::offsets::OFFSETS_TOPIC;
 use crate::group::{GroupDescription, Groups};
 use crate::partition::{Compaction, Partition, PartitionStats, Shared, SharedOptions, TopicOptions};
 use crate::record::TopicPartition;
-#[cfg(feature = "cluster")]
-use crate::replication::Replication;
-use crate::replication::{Change, carry_out};
+
 use crate::schedule::{self, Maintenance, Schedule};
 use crate::topic::{Topic, UNNAMED, check_name};
 use crate::wait::Watermark;
@@ -29,14 +33,13 @@ use crate::{Error, ErrorKind, Result};
 use fastrand::Rng;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::fmt;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 const OFFSETS_SEGMENT_BYTES_MAX: u64 = 256 << 10;
-/// What a broker of a cluster stores beside its topics. No topic can have this name.
-pub(crate) const CLUSTER_DIRECTORY: &str = "~cluster";
+
 /// Files of the first version of annals. They had no topics of these names.
 const OLD_FILES: [&str; 2] = ["catalog", "manifest"];
 
@@ -61,12 +64,6 @@ pub struct BrokerOptions {
     offsets_retention: Option<Duration>,
     /// The other brokers, if this one is not alone.
     pub(crate) peers: Option<Arc<dyn Peers>>,
-}
-
-/// Connects a broker with others. `cluster` implements this.
-pub(crate) trait Peers: fmt::Debug + Send + Sync {
-    /// Returns when the broker has all changes that the others have made.
-    fn join(&self, broker: &Broker) -> Result<()>;
 }
 
 impl BrokerOptions {
@@ -211,12 +208,7 @@ impl BrokerOptions {
     /// As for [`Broker::open`].
     pub fn open_in(self, directory: Arc<dyn Directory>) -> Result<Broker> {
         refuse_others(&*directory)?;
-        // It is empty if the first start has failed.
-        let of_cluster = directory.open_directory(CLUSTER_DIRECTORY).and_then(|of_cluster| of_cluster.names());
-        if self.peers.is_none() && of_cluster.is_ok_and(|names| !names.is_empty()) {
-            let path = directory.path().display();
-            bail!(InvalidInput, "{path} belongs to a broker of a cluster: open it with `BrokerOptions::cluster`");
-        }
+        self.check_peers(&*directory)?;
         let lock = schedule::lock(&*directory, self.shared.maintenance)?;
         // A process that was killed may have named or deleted a topic, and not synced that. A power cut could take it back.
         directory.sync()?;
@@ -456,10 +448,8 @@ impl Broker {
         refuse_own(name)?;
         options.check()?;
         let id = self.inner.shared.random.lock().u128(1..);
-        if let Some(replication) = self.inner.shared.replication.get() {
-            self.check()?;
-            carry_out(&**replication, Change::CreateTopic { name: name.into(), settings: options.to_text(id) })?;
-            return self.topic(name);
+        if self.is_replicated() {
+            return self.create_on_all(name, id, options);
         }
         let topic = self.create_here(name, id, options, Self::TOPICS_MAX)?;
         self.update_groups();
@@ -556,12 +546,8 @@ impl Broker {
     pub fn alter_topic(&self, name: &str, change: impl FnOnce(TopicOptions) -> TopicOptions) -> Result<()> {
         self.inner.shared.check_writable()?;
         let topic = self.topic(name)?;
-        if let Some(replication) = self.inner.shared.replication.get() {
-            let (seen, id) = (topic.options(), topic.id());
-            let options = change(seen);
-            options.check()?;
-            let change = Change::AlterTopic { name: name.into(), seen: seen.to_text(id), settings: options.to_text(id) };
-            return carry_out(&**replication, change).map(drop);
+        if self.is_replicated() {
+            return self.alter_on_all(&topic, change);
         }
         topic.alter(change, |added| self.loaded_groups()?.offsets.add_partitions(&name.into(), topic.id(), added))?;
         self.update_groups();
@@ -581,9 +567,8 @@ impl Broker {
     /// `ReadOnly` if the broker cannot write. Otherwise as for [`Broker::topic`]. After `Io`, the topic may still exist.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         refuse_own(name)?;
-        if let Some(replication) = self.inner.shared.replication.get() {
-            let topic_id = self.topic(name)?.id();
-            return carry_out(&**replication, Change::DeleteTopic { name: name.into(), topic_id }).map(drop);
+        if self.is_replicated() {
+            return self.delete_on_all(&self.topic(name)?);
         }
         let topic_id = self.remove_topic(name)?;
         let offsets = &self.loaded_groups()?.offsets;
@@ -855,11 +840,6 @@ impl Broker {
         self.inner.shared.lock.is_none()
     }
 
-    /// Whether the broker is one of several.
-    pub(crate) fn is_replicated(&self) -> bool {
-        self.inner.shared.replication.get().is_some()
-    }
-
     /// For slow work on the disk.
     pub(crate) fn upkeep(&self) -> &Arc<Schedule> {
         &self.inner.shared.schedule
@@ -878,89 +858,6 @@ impl Broker {
     /// 1 when the broker is closed.
     pub(crate) fn closed(&self) -> &Watermark {
         &self.inner.closed
-    }
-}
-
-/// A broker that may have been dropped.
-#[cfg(feature = "cluster")]
-#[derive(Clone, Default)]
-pub(crate) struct WeakBroker(std::sync::Weak<Inner>);
-
-#[cfg(feature = "cluster")]
-impl WeakBroker {
-    /// # Errors
-    /// `Closed` if the broker was dropped.
-    pub(crate) fn upgrade(&self) -> Result<Broker> {
-        self.0.upgrade().map(|inner| Broker { inner }).ok_or_else(closed)
-    }
-}
-
-/// The cluster cannot go on here without the broker. Whoever still has one of its topics or partitions hears of that.
-#[cfg(feature = "cluster")]
-impl Drop for Inner {
-    fn drop(&mut self) {
-        if let Some(replication) = self.shared.replication.get() {
-            replication.leave();
-            let partitions = self.topics.get_mut().values().flatten().flat_map(Topic::open_partitions);
-            partitions.for_each(|(_, partition)| partition.stop(&closed()));
-        }
-    }
-}
-
-/// What a broker carries out in its turn when it is one of several. Each change may come again after a restart.
-#[cfg(feature = "cluster")]
-impl Broker {
-    pub(crate) fn downgrade(&self) -> WeakBroker {
-        WeakBroker(Arc::downgrade(&self.inner))
-    }
-
-    /// Lets all changes go through `replication` from now on. No partition may be open yet. `number` is that of this broker.
-    pub(crate) fn replicate(&self, number: u32, replication: Arc<dyn Replication>) -> Result<()> {
-        // What groups have committed while this broker was alone.
-        let groups = self.loaded_groups()?;
-        let _ = groups.offsets.replication.set((number, replication.clone()));
-        let _ = self.inner.shared.replication.set(replication);
-        Ok(())
-    }
-
-    pub(crate) fn groups_here(&self) -> &Groups {
-        &self.inner.groups
-    }
-
-    /// The directory, and the right to write to it.
-    ///
-    /// # Errors
-    /// `ReadOnly` if the broker was opened for reading only.
-    pub(crate) fn owned_directory(&self) -> Result<(Arc<dyn Directory>, Lock)> {
-        self.inner.shared.check_writable()?;
-        self.check()?;
-        Ok((self.inner.directory.clone(), self.inner.shared.lock.clone().expect("the broker can write")))
-    }
-
-    pub(crate) fn create_copy(&self, name: &str, id: u128, options: TopicOptions) -> Result<()> {
-        // All brokers have agreed on it.
-        match self.create_here(name, id, options, usize::MAX) {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists && self.topic(name)?.id() == id => {}
-            result => drop(result?),
-        }
-        self.update_groups();
-        Ok(())
-    }
-
-    pub(crate) fn alter_copy(&self, name: &str, options: TopicOptions) -> Result<()> {
-        let topic = self.topic(name)?;
-        // If this comes again, the topic may have more partitions already.
-        let options = options.partitions(options.partitions.max(topic.partition_count()));
-        if options != topic.options() {
-            topic.alter(|_| options, |_| Ok(()))?;
-            self.update_groups();
-        }
-        Ok(())
-    }
-
-    pub(crate) fn delete_copy(&self, name: &str, id: u128) -> Result<()> {
-        let topic = unless(ErrorKind::NotFound, self.topic(name))?.filter(|topic| topic.id() == id);
-        topic.map_or(Ok(()), |_| self.remove_topic(name).map(drop))
     }
 }
 

@@ -152,7 +152,7 @@ impl Part {
         loop {
             match self.reader.next_before(end) {
                 // Compaction may have removed a record for a later one, which is needed then.
-                Ok(None) if self.reader.replaced_to() > end => end = self.reader.replaced_to(),
+                Ok(None) if self.log.replaced_to() > end => end = self.log.replaced_to(),
                 Ok(None) => break,
                 Ok(Some(records)) => {
                     for record in &records {

@@ -9,6 +9,8 @@
 //! A topic gets its name by a rename when it is complete, and loses it by a rename before anything is removed. So it exists or it does
 //! not, whenever the power goes. Its settings change by a rename as well.
 
+mod replicated;
+
 use crate::disk::Directory;
 use crate::error::unless;
 use crate::partition::{Compaction, Partition, Retention, Shared, TopicOptions};
@@ -400,15 +402,6 @@ impl Topic {
         Ok(log)
     }
 
-    /// Opens a partition, unless only other brokers have its records.
-    pub(crate) fn partition_if_copied(&self, partition: u32) -> Result<Partition> {
-        let log = self.partition_here(partition)?;
-        if !log.has_copy() {
-            bail!(Unavailable, "only other brokers have the records of {}-{partition}", self.name());
-        }
-        Ok(log)
-    }
-
     /// Opens a partition as this broker has it. If only other brokers have its records, it is empty.
     pub(crate) fn partition_here(&self, partition: u32) -> Result<Partition> {
         let inner = &*self.inner;
@@ -430,7 +423,7 @@ impl Topic {
         let id = TopicPartition { topic: inner.name.clone(), partition };
         let open = || {
             if inner.shared.replication.get().is_some() {
-                finish_renewal(&*inner.directory, partition)?;
+                replicated::finish_renewal(&*inner.directory, partition)?;
             }
             let directory = inner.directory.open_directory(&partition.to_string())?;
             let opened = Partition::open_shared(directory, id.clone(), self.options(), &inner.shared)?;
@@ -458,25 +451,6 @@ impl Topic {
             opened.replicate(replication.clone(), inner.id);
         }
         Ok(slot.insert(opened).clone())
-    }
-
-    /// Replaces a copy of a partition by an empty one, which begins at `offset`.
-    #[cfg(feature = "cluster")]
-    pub(crate) fn renew_copy(&self, partition: u32, offset: u64) -> Result<()> {
-        let slot = self.inner.partitions.lock().entry(partition).or_default().clone();
-        let mut slot = slot.lock();
-        if let Some(old) = slot.take() {
-            old.abandon();
-        }
-        let directory = &*self.inner.directory;
-        finish_renewal(directory, partition)?;
-        let [name, new, old] = names_of_copies(partition);
-        Partition::create_at(&directory.create_directory(&new)?, offset)?;
-        directory.sync()?;
-        // The files are removed one by one. If a crash cuts that off, the rest must not be taken for a partition.
-        directory.rename(&name, &old)?;
-        directory.sync()?;
-        finish_renewal(directory, partition)
     }
 
     /// The partitions that are open, and their numbers.
@@ -608,26 +582,6 @@ fn write_file(directory: &dyn Directory, text: &str) -> Result<()> {
     directory.sync()
 }
 
-/// The names of a copy of a partition: the one that is used, the one that takes its place, and the one that is removed.
-fn names_of_copies(partition: u32) -> [String; 3] {
-    [partition.to_string(), format!("{partition}-new"), format!("{partition}-old")]
-}
-
-/// Finishes a replacement that a crash has cut off, or takes it back.
-fn finish_renewal(topic: &dyn Directory, partition: u32) -> Result<()> {
-    let [name, new, old] = names_of_copies(partition);
-    let exists = |name: &str| unless(ErrorKind::NotFound, topic.open_directory(name)).map(|directory| directory.is_some());
-    if exists(&old)? {
-        if !exists(&name)? {
-            topic.rename(&new, &name)?;
-        }
-        // Also if an earlier process has renamed it.
-        topic.sync()?;
-        return topic.remove_directory(&old);
-    }
-    if exists(&new)? { topic.remove_directory(&new) } else { Ok(()) }
-}
-
 /// The name of a topic while it has none: before it is complete, and after it was deleted.
 fn unnamed(id: u128) -> String {
     format!("{UNNAMED}{id:032x}")
@@ -692,10 +646,10 @@ mod tests {
             disk.stop_after(changes);
             let is_renewed = topic.renew_copy(0, 7).is_ok();
             let killed = disk.after_kill();
-            let _ = finish_renewal(&*killed.root().open_directory("orders")?, 0);
+            let _ = replicated::finish_renewal(&*killed.root().open_directory("orders")?, 0);
             for disk in [killed.after_power_cut(), disk.after_kill(), disk.after_power_cut()] {
                 let directory = disk.root().open_directory("orders")?;
-                finish_renewal(&*directory, 0)?;
+                replicated::finish_renewal(&*directory, 0)?;
                 let mut names = directory.names()?;
                 names.sort();
                 assert_eq!(names, ["0", FILE], "after {changes} changes");

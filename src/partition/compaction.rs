@@ -14,7 +14,7 @@ use crate::disk::Window;
 use crate::error::unless;
 use crate::partition::state::State;
 use crate::partition::upkeep::Upkeep;
-use crate::partition::{Inner, Slot};
+use crate::partition::{Inner, Partition, Slot};
 use crate::record::{BatchRef, FRAME_LEN, RecordRef, Records, TopicPartition, empty_batch};
 use crate::schedule::Maintenance;
 use crate::segment::{COMPACTED, Frames, HEADER_LEN, Name, Segment};
@@ -134,6 +134,22 @@ struct Rewrite {
     /// Batches without records before `frames`, which become one. The time is that of the last one.
     empty: Range<u64>,
     empty_time: u32,
+}
+
+impl Partition {
+    /// Records before this offset may stand for earlier ones, which compaction has removed.
+    pub(crate) fn replaced_to(&self) -> u64 {
+        if self.inner.shared.lock.is_some() {
+            return self.inner.replaced_to.load(Ordering::Acquire);
+        }
+        // Another process compacts the log, but never its last file.
+        self.inner.segments.lock().last_key_value().map_or(0, |(base_offset, _)| *base_offset)
+    }
+
+    /// Whether `disk_bytes_max` is nearly reached, as far as that is known.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.inner.shared.is_nearly_full()
+    }
 }
 
 impl Inner {

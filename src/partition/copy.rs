@@ -134,6 +134,12 @@ impl Partition {
 /// What a broker carries out in its turn.
 #[cfg(feature = "cluster")]
 impl Partition {
+    /// Lets all later calls fail with this error, because this copy cannot follow the others.
+    pub(crate) fn stop(&self, error: &Error) {
+        self.inner.stop(error.clone());
+        self.inner.wake_all();
+    }
+
     /// Brings everything to the disk. Unlike [`Partition::flush`], this also syncs what counts as durable because others have it.
     pub(crate) fn sync_copy(&self) -> Result<()> {
         self.inner.sync()

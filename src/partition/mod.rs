@@ -412,11 +412,6 @@ impl Partition {
         self.inner.end.get()
     }
 
-    /// Whether `disk_bytes_max` is nearly reached, as far as that is known.
-    pub(crate) fn is_nearly_full(&self) -> bool {
-        self.inner.shared.is_nearly_full()
-    }
-
     /// Fails if this process does not own the directory any more, for example in a forked child.
     pub(crate) fn check_process(&self) -> Result<()> {
         self.inner.shared.check()
@@ -666,13 +661,6 @@ impl Partition {
         let first_error =
             inner.first_error.lock().take().or_else(|| inner.unflushed.lock().1.take()).filter(|_| !self.is_replicated());
         result.and(first_error.map_or(Ok(()), Err))
-    }
-
-    /// Lets all later calls fail with this error, because this copy cannot follow the others.
-    #[cfg(feature = "cluster")]
-    pub(crate) fn stop(&self, error: &Error) {
-        self.inner.stop(error.clone());
-        self.inner.wake_all();
     }
 
     /// Lets all later calls fail, because the files will be removed.

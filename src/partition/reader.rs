@@ -234,15 +234,6 @@ impl Reader {
         self.read()
     }
 
-    /// Records before this offset may stand for earlier ones, which compaction has removed.
-    pub(crate) fn replaced_to(&self) -> u64 {
-        if self.inner.shared.lock.is_some() {
-            return self.inner.replaced_to.load(Ordering::Acquire);
-        }
-        // Another process compacts the log, but never its last file.
-        self.inner.segments.lock().last_key_value().map_or(0, |(base_offset, _)| *base_offset)
-    }
-
     /// After `OutOfRange`: whether something was deleted before this reader came to it. If not, the log was truncated, or never was so long.
     pub(crate) fn has_missed_any(&self) -> bool {
         let is_cut = self.inner.cuts.read().since(self.truncations).is_some_and(|cut| cut < self.position);

@@ -1,0 +1,53 @@
+//! Topics in a cluster: this broker may have no copy of a partition, or one that has to be replaced.
+
+use super::*;
+
+impl Topic {
+    /// Opens a partition, unless only other brokers have its records.
+    pub(crate) fn partition_if_copied(&self, partition: u32) -> Result<Partition> {
+        let log = self.partition_here(partition)?;
+        if !log.has_copy() {
+            bail!(Unavailable, "only other brokers have the records of {}-{partition}", self.name());
+        }
+        Ok(log)
+    }
+
+    /// Replaces a copy of a partition by an empty one, which begins at `offset`.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn renew_copy(&self, partition: u32, offset: u64) -> Result<()> {
+        let slot = self.inner.partitions.lock().entry(partition).or_default().clone();
+        let mut slot = slot.lock();
+        if let Some(old) = slot.take() {
+            old.abandon();
+        }
+        let directory = &*self.inner.directory;
+        finish_renewal(directory, partition)?;
+        let [name, new, old] = names_of_copies(partition);
+        Partition::create_at(&directory.create_directory(&new)?, offset)?;
+        directory.sync()?;
+        // The files are removed one by one. If a crash cuts that off, the rest must not be taken for a partition.
+        directory.rename(&name, &old)?;
+        directory.sync()?;
+        finish_renewal(directory, partition)
+    }
+}
+
+/// The names of a copy of a partition: the one that is used, the one that takes its place, and the one that is removed.
+fn names_of_copies(partition: u32) -> [String; 3] {
+    [partition.to_string(), format!("{partition}-new"), format!("{partition}-old")]
+}
+
+/// Finishes a replacement that a crash has cut off, or takes it back.
+pub(super) fn finish_renewal(topic: &dyn Directory, partition: u32) -> Result<()> {
+    let [name, new, old] = names_of_copies(partition);
+    let exists = |name: &str| unless(ErrorKind::NotFound, topic.open_directory(name)).map(|directory| directory.is_some());
+    if exists(&old)? {
+        if !exists(&name)? {
+            topic.rename(&new, &name)?;
+        }
+        // Also if an earlier process has renamed it.
+        topic.sync()?;
+        return topic.remove_directory(&old);
+    }
+    if exists(&new)? { topic.remove_directory(&new) } else { Ok(()) }
+}
