@@ -871,15 +871,15 @@ fn refuse_own(name: &str) -> Result<()> {
 
 #[cold]
 fn closed() -> Error {
-    Error::new(ErrorKind::Closed, "the broker was closed")
+    error!(Closed, "the broker was closed")
 }
 
 pub(crate) fn too_many_topics() -> Error {
-    Error::new(ErrorKind::TooLarge, format!("a broker has up to {} topics", Broker::TOPICS_MAX))
+    error!(TooLarge, "a broker has up to {} topics", Broker::TOPICS_MAX)
 }
 
 fn no_topic(name: &str) -> Error {
-    Error::new(ErrorKind::NotFound, format!("there is no topic {name}"))
+    error!(NotFound, "there is no topic {name}")
 }
 
 debug!(Broker, |broker| path: broker.inner.directory.path());

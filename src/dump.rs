@@ -21,7 +21,7 @@ use crate::disk::{Directory, File, RealDirectory};
 use crate::partition::state::{self, State, Synced};
 use crate::record::{BatchRef, RecordRef};
 use crate::segment::{self, Frame, Frames, HEADER_LEN, Name, Segment};
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, Result};
 use std::fmt;
 use std::ops::Range;
 use std::path::Path;
@@ -88,7 +88,7 @@ impl fmt::Display for Part {
 pub fn dump(path: impl AsRef<Path>, detail: Detail, show: &mut dyn FnMut(Part)) -> Result<()> {
     let given = path.as_ref().display();
     let path = path.as_ref().canonicalize().map_err(|error| Error::from(error).at(&given))?;
-    let other = || Error::new(ErrorKind::InvalidInput, format!("{given} is neither a segment nor a file `state` of annals"));
+    let other = || error!(InvalidInput, "{given} is neither a segment nor a file `state` of annals");
     let (Some(parent), Some(name), true) = (path.parent(), path.file_name(), path.is_file()) else { return Err(other()) };
     let name = name.to_string_lossy();
     let file = RealDirectory::open(parent)?.open_read_only(&name)?;

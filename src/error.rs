@@ -132,11 +132,14 @@ impl Error {
     }
 }
 
-/// Returns an error, as `anyhow::bail` does: `bail!(NotFound, "there is no topic {name}")`.
+/// Makes an error: `error!(NotFound, "there is no topic {name}")`.
+macro_rules! error {
+    ($kind:ident, $($message:tt)+) => { $crate::Error::new($crate::ErrorKind::$kind, format!($($message)+)) };
+}
+
+/// Returns such an error, as `anyhow::bail` does.
 macro_rules! bail {
-    ($kind:ident, $($message:tt)+) => {
-        return Err($crate::Error::new($crate::ErrorKind::$kind, format!($($message)+)))
-    };
+    ($($error:tt)+) => { return Err(error!($($error)+)) };
 }
 
 /// `None` instead of an error of this kind.

@@ -229,7 +229,7 @@ impl Segment {
     pub(crate) fn open(file: Arc<dyn File>, name: Name) -> Result<Arc<Self>> {
         match Self::open_damaged(file, name)? {
             (segment, None) => Ok(segment),
-            (_, Some(message)) => Err(Error::new(ErrorKind::Corrupt, format!("{name}: {message}"))),
+            (_, Some(message)) => Err(error!(Corrupt, "{name}: {message}")),
         }
     }
 

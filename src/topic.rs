@@ -194,7 +194,7 @@ impl TopicOptions {
         if version.is_none() || crc != format!("{:08x}\n", crc32fast::hash(lines.as_bytes())) {
             bail!(Corrupt, "the file is damaged");
         }
-        let unknown = || Error::new(ErrorKind::Unsupported, "the file has settings that this version of annals does not know");
+        let unknown = || error!(Unsupported, "the file has settings that this version of annals does not know");
         Self::parse_settings(text).ok_or_else(unknown)
     }
 
@@ -281,8 +281,7 @@ impl Topic {
             parent.rename(&unnamed, name).map_err(|error| match error.kind() {
                 // A topic of this name would have been found.
                 ErrorKind::AlreadyExists => {
-                    let message = format!("{name} is a directory that is no topic, or the same as a topic in other letter case");
-                    Error::new(ErrorKind::InvalidInput, message)
+                    error!(InvalidInput, "{name} is a directory that is no topic, or the same as a topic in other letter case")
                 }
                 _ => error,
             })
@@ -443,7 +442,7 @@ impl Topic {
         let opened = inner.shared.with_files(open).map_err(|error| match error.kind() {
             // A process that has deleted the topic has also taken this file.
             ErrorKind::NotFound if has_id(&*inner.directory, inner.id) => {
-                Error::new(ErrorKind::Corrupt, format!("{id}: its directory is missing: {error}"))
+                error!(Corrupt, "{id}: its directory is missing: {error}")
             }
             _ => error.at(&id),
         })?;
@@ -502,7 +501,7 @@ impl Topic {
 
     /// Deletes the topic. Everybody who still uses it gets errors.
     pub(crate) fn delete(&self, parent: &dyn Directory) -> Result<()> {
-        let error = Error::new(ErrorKind::NotFound, format!("topic {} was deleted", self.inner.name));
+        let error = error!(NotFound, "topic {} was deleted", self.inner.name);
         self.leave(error).iter().for_each(Partition::abandon);
         // If the settings are being changed, that ends first: the next topic of this name has its files in the same place.
         let _changing = self.inner.changing.lock();
@@ -516,7 +515,7 @@ impl Topic {
 
     /// Syncs and closes all partitions. Returns the first error.
     pub(crate) fn close(&self) -> Result<()> {
-        let partitions = self.leave(Error::new(ErrorKind::Closed, "the broker was closed"));
+        let partitions = self.leave(error!(Closed, "the broker was closed"));
         // If the settings are being changed, that ends first: afterwards another process may write here.
         drop(self.inner.changing.lock());
         let (closed, open): (Vec<_>, Vec<_>) = partitions.iter().partition(|partition| partition.is_closed());

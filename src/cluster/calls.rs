@@ -2,11 +2,11 @@
 //!
 //! Each question has a number, which its answer repeats. What is lost is not sent again here: the caller knows whether that is needed.
 
+use crate::Result;
 use crate::cluster::raft::Types;
 use crate::cluster::transport::{Inbox, Lane, Transport};
 use crate::cluster::wire::{Reader, Wire, Writer, malformed};
 use crate::wait::Watermark;
-use crate::{Error, ErrorKind, Result};
 use openraft::alias::OneshotSenderOf;
 use openraft::async_runtime::OneshotSender;
 use openraft::type_config::TypeConfigExt;
@@ -117,7 +117,7 @@ impl Calls {
             Ok(Ok(answer)) => A::from_bytes(&answer),
             _ => {
                 let trouble = self.transport.trouble(to).map_or_else(String::new, |trouble| format!(": {trouble}"));
-                Err(Error::new(ErrorKind::Unavailable, format!("{to} has not answered within {patience:?}{trouble}")))
+                Err(error!(Unavailable, "{to} has not answered within {patience:?}{trouble}"))
             }
         }
     }

@@ -3,11 +3,11 @@
 //! Shard 0 is the catalog: topics, groups, and which brokers have copies of the other shards. These carry the partitions, each its part of
 //! them. So a broker may hear of a record before it hears of its topic. Then the record has to wait.
 
+use crate::Result;
 use crate::broker::Broker;
 use crate::cluster::machine::Table;
 use crate::partition::Partition;
 use crate::wait::Watermark;
-use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -137,7 +137,7 @@ impl Catalog {
         poll_fn(|context| {
             let is_reached = self.applied.reached(count, context.waker());
             if self.is_closed.load(Ordering::SeqCst) {
-                return Poll::Ready(Err(Error::new(ErrorKind::Closed, "the broker has left its cluster")));
+                return Poll::Ready(Err(error!(Closed, "the broker has left its cluster")));
             }
             if is_reached { Poll::Ready(Ok(())) } else { Poll::Pending }
         })

@@ -175,7 +175,7 @@ impl Table {
                 }
                 // Its first offset is still 0, so the next one is the count.
                 let batch = BatchRef::verify(batch).filter(|batch| batch.base_offset() == 0);
-                let count = batch.ok_or_else(|| Error::new(ErrorKind::InvalidInput, "the batch is damaged"))?.next_offset();
+                let count = batch.ok_or_else(|| error!(InvalidInput, "the batch is damaged"))?.next_offset();
                 let first = std::mem::replace(end, *end + count);
                 return Ok(first..first + count);
             }
@@ -199,7 +199,7 @@ impl Table {
                 self.assign_all();
             }
             Change::AlterTopic { name, seen, settings } => {
-                let id = self.find(name).ok_or_else(|| Error::new(ErrorKind::NotFound, format!("there is no topic {name}")))?;
+                let id = self.find(name).ok_or_else(|| error!(NotFound, "there is no topic {name}"))?;
                 let (new_id, options) = parse(settings)?;
                 let row = self.topics.get_mut(&id).expect("it was found");
                 if row.settings != *seen || new_id != id {
@@ -217,7 +217,7 @@ impl Table {
                 self.assign_all();
             }
             Change::DeleteTopic { topic_id, .. } => {
-                let row = self.topics.remove(topic_id).ok_or_else(|| Error::new(ErrorKind::NotFound, "the topic was deleted"))?;
+                let row = self.topics.remove(topic_id).ok_or_else(|| error!(NotFound, "the topic was deleted"))?;
                 self.offsets.retain(|key, _| key_of(key).is_ok_and(|(_, partition)| partition.topic != row.name));
                 self.groups.values_mut().for_each(|group| group.forget_topic(&row.name));
                 self.assign_all();
@@ -269,7 +269,7 @@ impl Table {
 }
 
 fn parse(settings: &str) -> Result<(u128, TopicOptions)> {
-    let invalid = |error: Error| Error::new(ErrorKind::InvalidInput, format!("the settings of the topic: {error}"));
+    let invalid = |error: Error| error!(InvalidInput, "the settings of the topic: {error}");
     TopicOptions::parse(settings.as_bytes()).map_err(invalid)
 }
 

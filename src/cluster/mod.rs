@@ -301,7 +301,7 @@ impl Cluster {
 
     /// Runs work on the thread of the cluster. The caller may be on a runtime of its own, which must not be entered twice.
     fn run<T: Send + 'static>(&self, work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
-        let closed = || Error::new(ErrorKind::Closed, "the broker is not open");
+        let closed = || error!(Closed, "the broker is not open");
         let (sender, receiver) = crossbeam_channel::bounded(1);
         self.runtime.get().ok_or_else(closed)?.spawn(async move { sender.send(work.await) });
         receiver.recv().map_err(|_| closed())?
@@ -309,7 +309,7 @@ impl Cluster {
 }
 
 fn node(cell: &NodeCell) -> Result<Arc<Node>> {
-    let closed = || Error::new(ErrorKind::Closed, "the broker of this cluster is not open");
+    let closed = || error!(Closed, "the broker of this cluster is not open");
     cell.get().and_then(Weak::upgrade).ok_or_else(closed)
 }
 
@@ -373,8 +373,10 @@ impl Replication for Handle {
             let outboxes: Vec<_> = node.outboxes().iter().map(|outbox| (outbox, outbox.failures())).collect();
             for (outbox, failures) in outboxes {
                 if !outbox.wait_until_empty(failures, end.saturating_duration_since(Instant::now())) {
-                    let message = format!("the other brokers have not taken all records and commits within {CLOSE_PATIENCE:?}");
-                    result = Err(Error::new(ErrorKind::OutcomeUnknown, message));
+                    result = Err(error!(
+                        OutcomeUnknown,
+                        "the other brokers have not taken all records and commits within {CLOSE_PATIENCE:?}"
+                    ));
                 }
             }
         }
@@ -445,7 +447,7 @@ impl Peers for Cluster {
         };
         let thread = std::thread::Builder::new().name("annals-cluster".to_owned()).spawn(move || runtime.block_on(run))?;
         *handle.thread.lock() = Some(thread);
-        is_ready.recv().map_err(|_| Error::new(ErrorKind::Closed, "the thread of the cluster has ended"))?
+        is_ready.recv().map_err(|_| error!(Closed, "the thread of the cluster has ended"))?
     }
 
     /// The simulation starts the node itself, on its own runtime.

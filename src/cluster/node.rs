@@ -406,7 +406,7 @@ impl Node {
     /// Leaves the other brokers to themselves. Nothing is written any more when this returns.
     pub(crate) async fn shut_down(&self) {
         self.stop();
-        let left = Error::new(ErrorKind::Closed, "the broker has left its cluster");
+        let left = error!(Closed, "the broker has left its cluster");
         self.outboxes.iter().for_each(|outbox| outbox.close(left.clone()));
         self.calls.close();
         self.catalog.close();
@@ -613,7 +613,7 @@ impl Node {
 
     /// Removes a broker from the cluster. `Unavailable` means that the caller has to ask again.
     pub(crate) async fn remove(&self, number: u32) -> Result<()> {
-        let again = || Error::new(ErrorKind::Unavailable, "the cluster has no leader at this moment");
+        let again = || error!(Unavailable, "the cluster has no leader at this moment");
         let main = self.main();
         let metrics = main.metrics();
         let leader = metrics.current_leader.ok_or_else(again)?;

@@ -10,7 +10,7 @@ use crate::cluster::raft::Types;
 use crate::cluster::wire::{Command, Sender};
 use crate::replication::{Change, Done};
 use crate::wait::{Watermark, sleep_until};
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, Result};
 use openraft::alias::InstantOf;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
@@ -121,8 +121,7 @@ impl Outbox {
         if self.wait_until(patience, |queue| queue.bytes < WAITING_BYTES_MAX) {
             return Ok(());
         }
-        let message = format!("no majority of the brokers has taken the records for {patience:?}: see `block_max`");
-        Err(Error::new(ErrorKind::BufferFull, message))
+        Err(error!(BufferFull, "no majority of the brokers has taken the records for {patience:?}: see `block_max`"))
     }
 
     /// How many records and commits have failed.
@@ -203,8 +202,7 @@ impl Outbox {
 
     /// Tells those that have waited too long that nothing was stored, or that it is not known.
     pub(crate) fn give_up(&self, patience: Duration) {
-        let message = format!("no majority of the brokers has answered for {patience:?}");
-        self.fail(patience, Error::new(ErrorKind::Unavailable, message));
+        self.fail(patience, error!(Unavailable, "no majority of the brokers has answered for {patience:?}"));
     }
 
     /// Takes no more changes. Those that are not done get an error.
@@ -234,7 +232,7 @@ impl Outbox {
         let unchanged = Error::new(reason.kind(), format!("{reason}: nothing was changed"));
         queue.failing = Some(unchanged.clone());
         drop(queue);
-        let unknown = Error::new(ErrorKind::OutcomeUnknown, format!("{reason}: the change may be carried out, or it may not"));
+        let unknown = error!(OutcomeUnknown, "{reason}: the change may be carried out, or it may not");
         let sent = sent.into_iter().flat_map(|sent| sent.done).map(|done| (done, &unknown));
         let failed: Vec<_> = sent.chain(late.into_iter().map(|done| (done, &unchanged))).collect();
         failed.iter().for_each(|(done, error)| done.failed(error));

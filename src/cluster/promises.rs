@@ -5,7 +5,7 @@
 use crate::cluster::raft::{LogId, Vote};
 use crate::cluster::wire::{Reader, Wire, Writer, structs};
 use crate::disk::{Directory, File};
-use crate::{Error, ErrorKind, Result};
+use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -106,7 +106,7 @@ fn to_file(promises: &Promises) -> Vec<u8> {
 }
 
 fn parse(bytes: &[u8]) -> Result<Promises> {
-    let damaged = || Error::new(ErrorKind::Corrupt, "the file is damaged: replace the broker, as docs/cluster.md describes");
+    let damaged = || error!(Corrupt, "the file is damaged: replace the broker, as docs/cluster.md describes");
     let mut reader = Reader(bytes.strip_prefix(MAGIC).ok_or_else(damaged)?);
     let (version, crc) = (reader.get::<u32>()?, reader.get::<u32>()?);
     if version != VERSION {

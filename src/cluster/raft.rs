@@ -2,9 +2,9 @@
 //!
 //! In the tests of this module, everything runs on openraft's simulated runtime: one thread, and a clock that jumps to the next event.
 
+use crate::Error;
 use crate::cluster::machine::{Machine, Table};
 use crate::cluster::wire::Command;
-use crate::{Error, ErrorKind};
 use openraft::alias::{EntryOf, LeaderIdOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf};
 use openraft::{Config, ConfigError, EntryPayload, Membership, SnapshotPolicy};
 use std::sync::Arc;
@@ -88,5 +88,5 @@ pub(crate) async fn nap(micros: u64) {
 
 /// An error of openraft.
 pub(crate) fn fatal(error: impl std::fmt::Display) -> Error {
-    Error::new(ErrorKind::Io, format!("the cluster: {error}"))
+    error!(Io, "the cluster: {error}")
 }

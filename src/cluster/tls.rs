@@ -1,6 +1,6 @@
 //! Certificates of brokers, and connections that are encrypted with them.
 
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, Result};
 use std::fmt;
 use std::io;
 use std::sync::Arc;
@@ -85,7 +85,7 @@ impl Tls {
 }
 
 fn invalid(what: &str, error: impl fmt::Display) -> Error {
-    Error::new(ErrorKind::InvalidInput, format!("{what}: {error}"))
+    error!(InvalidInput, "{what}: {error}")
 }
 
 fn read_certificates(what: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>> {

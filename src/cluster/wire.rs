@@ -41,7 +41,7 @@ pub(crate) trait Wire: Sized {
 }
 
 pub(crate) fn malformed(what: impl fmt::Display) -> Error {
-    Error::new(ErrorKind::Corrupt, format!("a message or a record of the cluster is damaged, or of a later version: {what}"))
+    error!(Corrupt, "a message or a record of the cluster is damaged, or of a later version: {what}")
 }
 
 impl Writer {

@@ -337,7 +337,7 @@ impl Consumer {
     /// The place of a partition in `partitions`.
     fn find(&self, partition: &TopicPartition) -> Result<usize> {
         let place = self.partitions.binary_search_by(|assigned| assigned.partition.cmp(partition));
-        place.map_err(|_| Error::new(ErrorKind::NotFound, format!("{partition} does not belong to this consumer")))
+        place.map_err(|_| error!(NotFound, "{partition} does not belong to this consumer"))
     }
 
     /// The partitions that this consumer reads now, in order.
@@ -696,7 +696,7 @@ impl Consumer {
     }
 
     fn group(&self) -> Result<&Arc<Group>> {
-        let no_group = || Error::new(ErrorKind::InvalidInput, "the consumer has no group: name it with `group`");
+        let no_group = || error!(InvalidInput, "the consumer has no group: name it with `group`");
         self.group.as_ref().ok_or_else(no_group)
     }
 
@@ -707,8 +707,8 @@ impl Consumer {
         let chooses_topics = matches!(subscription, Subscription::Matching(_));
         let facts_of = |topic: &str| self.options.broker.topic_facts(topic);
         let is_new = self.sleeper.with_member(|members, id, _| members.subscribe(id, topics, chooses_topics, &facts_of));
-        let message = "the consumer is no member of a group: build it with `group` and `subscribe`";
-        let is_new = is_new.ok_or_else(|| Error::new(ErrorKind::InvalidInput, message))?;
+        let is_new = is_new
+            .ok_or_else(|| error!(InvalidInput, "the consumer is no member of a group: build it with `group` and `subscribe`"))?;
         self.options.subscription = Some(subscription);
         is_new
     }

@@ -168,7 +168,7 @@ impl RealDirectory {
             }
             Some(pid) => format!("process {pid}"),
         };
-        Error::new(ErrorKind::Locked, format!("{} is in use by {holder}", self.path.display()))
+        error!(Locked, "{} is in use by {holder}", self.path.display())
     }
 }
 

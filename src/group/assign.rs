@@ -1,7 +1,7 @@
 //! Assignors: which member of a group reads which partition.
 
 use crate::group::MemberDescription;
-use crate::{Error, ErrorKind, Result, TopicPartition};
+use crate::{Result, TopicPartition};
 use std::fmt;
 use std::iter::repeat_n;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -114,8 +114,9 @@ impl Assignor {
             Self::Range => Ok(range(members, partitions)),
             Self::RoundRobin => Ok(round_robin(members, partitions)),
             Self::Sticky | Self::CooperativeSticky => Ok(sticky(members, partitions)),
-            Self::Custom(name, rule) => custom(&**rule, members, partitions)
-                .map_err(|what| Error::new(ErrorKind::InvalidInput, format!("the assignor {name:?} {what}"))),
+            Self::Custom(name, rule) => {
+                custom(&**rule, members, partitions).map_err(|what| error!(InvalidInput, "the assignor {name:?} {what}"))
+            }
         }
     }
 }

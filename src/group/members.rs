@@ -281,7 +281,7 @@ impl Members {
         if self.share.is_some() && self.topics.contains_key(&partition.topic) {
             bail!(Fenced, "{partition} belongs to a member of the group on another broker");
         }
-        Err(Error::new(ErrorKind::NotFound, format!("{partition} is gone: its topic was deleted")))
+        Err(error!(NotFound, "{partition} is gone: its topic was deleted"))
     }
 
     /// Looks at the topics again that members have asked for.
@@ -368,7 +368,7 @@ impl Members {
 
     /// Fails if there are members, because only they can change the offsets of their group.
     pub(crate) fn check_empty(&self, group: &str) -> Result<()> {
-        let error = || Error::new(ErrorKind::Conflict, format!("group {group} has members: only they can change its offsets"));
+        let error = || error!(Conflict, "group {group} has members: only they can change its offsets");
         if self.members.is_empty() && !self.has_others { Ok(()) } else { Err(error()) }
     }
 
@@ -514,6 +514,5 @@ pub(crate) fn lost_while_late(partition: &TopicPartition, late_by: Duration, pol
 }
 
 fn replaced() -> Error {
-    let message = "another consumer has joined the group with the same `group_instance_id`, and has replaced this one";
-    Error::new(ErrorKind::Fenced, message)
+    error!(Fenced, "another consumer has joined the group with the same `group_instance_id`, and has replaced this one")
 }

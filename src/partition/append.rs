@@ -349,11 +349,11 @@ impl Inner {
     fn refuse(&self, batch: &Batch) -> Error {
         let (len, len_max) = (batch.framed_len() - FRAME_LEN, self.for_appends.batch_bytes_max.load(Ordering::Relaxed));
         if batch.is_empty() {
-            Error::new(ErrorKind::InvalidInput, "a batch must have a record")
+            error!(InvalidInput, "a batch must have a record")
         } else if len > len_max as usize {
-            Error::new(ErrorKind::TooLarge, format!("the batch has {len} bytes: batch_bytes_max is {len_max}"))
+            error!(TooLarge, "the batch has {len} bytes: batch_bytes_max is {len_max}")
         } else {
-            Error::new(ErrorKind::InvalidInput, "a record has no key, and only the last record of each key is kept here")
+            error!(InvalidInput, "a record has no key, and only the last record of each key is kept here")
         }
     }
 

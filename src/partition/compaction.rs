@@ -522,7 +522,7 @@ impl Rewrite {
 
 /// Why there is no good batch for `offset`. If the segment was deleted, and a reader may not keep it, the next pass begins anew.
 fn damage(frames: &Frames, segment: &Segment, offset: u64) -> Error {
-    let deleted = || Error::new(ErrorKind::OutOfRange, format!("offset {offset} was deleted"));
+    let deleted = || error!(OutOfRange, "offset {offset} was deleted");
     if segment.is_revoked() { deleted() } else { frames.damage(segment, offset).into() }
 }
 

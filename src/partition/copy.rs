@@ -3,18 +3,19 @@
 //! Calls that change such a partition hand the change over to the brokers with a copy. Each then carries it out by the functions with `copy` in
 //! their names. All records in a copy are on the disks of a majority, so they count as durable as soon as they are here.
 
+use crate::Result;
 use crate::partition::{Inner, Partition};
 use crate::receipt::{FirstError, Receipt};
 use crate::record::{Batch, FRAME_LEN, TimestampSource};
 use crate::replication::{Change, Done, Replication, Waiting, carry_out};
 use crate::wait::sleep_until;
-use crate::{Error, ErrorKind, Result};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Waker;
 use std::time::Duration;
 #[cfg(feature = "cluster")]
 use {
+    crate::Error,
     crate::disk::Directory,
     crate::partition::Retention,
     crate::partition::state::StateFile,
@@ -104,7 +105,7 @@ impl Partition {
             Ok(false) => None,
             result => Some(result.map(drop)),
         };
-        let late = || Err(Error::new(ErrorKind::Unavailable, "this broker is still copying the records: try again"));
+        let late = || Err(error!(Unavailable, "this broker is still copying the records: try again"));
         sleep_until(Some(COPY_PATIENCE), poll).unwrap_or_else(late)
     }
 
@@ -250,7 +251,7 @@ impl Partition {
 
 impl Inner {
     fn replica(&self) -> Result<&Replica> {
-        let no_replica = || Error::new(ErrorKind::Unsupported, format!("no other broker has a copy of {}", self.id));
+        let no_replica = || error!(Unsupported, "no other broker has a copy of {}", self.id);
         self.replica.get().ok_or_else(no_replica)
     }
 }
@@ -270,7 +271,7 @@ impl Inner {
             bail!(Conflict, "{} ends at offset {log_end}, and the next batch has {} to {}", self.id, offsets.start, offsets.end);
         }
         // Positions in a segment have 32 bits.
-        u32::try_from(framed.len()).map_err(|_| Error::new(ErrorKind::OutOfRange, "the batch is too long"))?;
+        u32::try_from(framed.len()).map_err(|_| error!(OutOfRange, "the batch is too long"))?;
         let Some(next_offset) = self.append(&mut writer, framed, now, time)? else { return Ok(false) };
         self.end.set(next_offset);
         self.durable.set(next_offset);

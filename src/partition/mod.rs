@@ -368,8 +368,7 @@ impl Partition {
     pub(crate) fn cut_since(&self, truncations: u64) -> Option<Error> {
         // In a cluster, the other brokers have what this copy has lost.
         let cut = self.inner.cuts.read().since(truncations).filter(|_| !self.is_replicated())?;
-        let message = format!("the log was truncated at offset {cut}, perhaps with records that were not flushed");
-        Some(Error::new(ErrorKind::Conflict, message))
+        Some(error!(Conflict, "the log was truncated at offset {cut}, perhaps with records that were not flushed"))
     }
 
     /// Whether a truncation or a failed sync has taken some of these records away.
@@ -647,7 +646,7 @@ impl Partition {
         if synced.as_ref().is_err_and(|error| error.kind() == ErrorKind::Closed) {
             return synced;
         }
-        inner.stop(Error::new(ErrorKind::Closed, "the partition was closed"));
+        inner.stop(error!(Closed, "the partition was closed"));
         let result = synced.and_then(|()| inner.rest(&mut upkeep)).map(|()| inner.note_time(&mut upkeep, 1));
         // After an error, the last files are still open.
         inner.writer.lock().close(&inner.shared);
@@ -667,7 +666,7 @@ impl Partition {
     pub(crate) fn abandon(&self) {
         let inner = &*self.inner;
         let upkeep = inner.turn(inner.upkeep.lock());
-        inner.stop(Error::new(ErrorKind::Closed, "the partition was closed or deleted"));
+        inner.stop(error!(Closed, "the partition was closed or deleted"));
         inner.writer.lock().close(&inner.shared);
         drop(upkeep);
         inner.wake_all();
@@ -738,7 +737,7 @@ impl Inner {
     #[cold]
     fn stopped(&self) -> Error {
         let stopped = self.stopped.lock().clone();
-        stopped.unwrap_or_else(|| Error::new(ErrorKind::Conflict, "the partition was just opened again: try again"))
+        stopped.unwrap_or_else(|| error!(Conflict, "the partition was just opened again: try again"))
     }
 
     /// Lets all later writes fail with the first error that this gets. `Closed` takes its place: then nobody can reopen the partition.
@@ -756,8 +755,7 @@ impl Inner {
     /// Stops all writes after a failure. After a failed sync the system may call pages clean that never reached the disk, so a second sync
     /// proves nothing.
     fn fail(&self, error: Error) -> Error {
-        let message = format!("the partition has to be reopened, because a write has failed: {error}");
-        self.stop(Error::new(ErrorKind::Poisoned, message));
+        self.stop(error!(Poisoned, "the partition has to be reopened, because a write has failed: {error}"));
         error
     }
 
@@ -781,8 +779,7 @@ impl Inner {
         let cuts = self.cuts.read();
         match cuts.since(records.truncations) {
             Some(cut) if cut < records.next_offset => {
-                let message = format!("the log was truncated at offset {cut}, and with it these records");
-                Some(Err(Error::new(ErrorKind::Conflict, message)))
+                Some(Err(error!(Conflict, "the log was truncated at offset {cut}, and with it these records")))
             }
             _ if self.durable.get() >= records.next_offset => Some(Ok(())),
             _ => self.check().err().map(Err),
@@ -906,7 +903,7 @@ impl Inner {
             let Some(()) = unless(ErrorKind::NotFound, self.recover(&mut upkeep, &mut writer))? else { continue };
             if self.is_same_topic.get().is_some_and(|is_same_topic| !is_same_topic()) {
                 writer.close(&self.shared);
-                self.stop(Error::new(ErrorKind::Closed, "the topic was deleted"));
+                self.stop(error!(Closed, "the topic was deleted"));
                 return self.check();
             }
             for (base_offset, name, facts) in known.into_iter().filter(|(_, name, _)| name.is_complete()) {
@@ -926,7 +923,7 @@ impl Inner {
         }
         // If the topic was deleted, there is no directory any more.
         self.directory.names()?;
-        Err(Error::new(ErrorKind::Conflict, "the files of the partition change too fast for a reader: try again"))
+        Err(error!(Conflict, "the files of the partition change too fast for a reader: try again"))
     }
 
     /// Calls `look` again if a file seems to be missing or damaged, because another process may have renamed or removed it meanwhile. Then its

@@ -1,5 +1,6 @@
 //! How a partition is opened.
 
+use crate::Result;
 use crate::clock::Clock;
 use crate::disk::{Directory, Lock, RealDirectory, WriteMode};
 use crate::partition::Partition;
@@ -9,7 +10,6 @@ use crate::partition::shared::{Shared, SharedOptions};
 use crate::receipt::Durability;
 use crate::record::{TimestampSource, TopicPartition};
 use crate::schedule::{self, Maintenance};
-use crate::{Error, ErrorKind, Result};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,7 +102,7 @@ fn check_range(name: &str, value: u64, least: u64, most: u64) -> Result<()> {
     if (least..=most).contains(&value) {
         return Ok(());
     }
-    Err(Error::new(ErrorKind::InvalidInput, format!("{name} is {value}: it must be between {least} and {most}")))
+    Err(error!(InvalidInput, "{name} is {value}: it must be between {least} and {most}"))
 }
 
 /// The options of a partition that is opened by itself.

@@ -8,7 +8,7 @@ use crate::receipt::{Appended, Durability, Pending, Receipt};
 use crate::record::{Records, Timestamp};
 use crate::segment::{Frames, Name, Segment};
 use crate::wait::Watermark;
-use crate::{Error, ErrorKind, Result};
+use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -221,7 +221,7 @@ impl Reader {
     /// [`Partition::poll_readable`].
     pub fn readable(&self) -> Receipt<()> {
         if self.has_failed {
-            return Receipt::done(Err(Error::new(ErrorKind::InvalidInput, "the reader has failed: call `seek` to go on")));
+            return Receipt::done(Err(error!(InvalidInput, "the reader has failed: call `seek` to go on")));
         }
         let passed = Appended { offset: 0, next_offset: self.position, truncations: self.truncations };
         let log = Partition { inner: self.inner.clone() };

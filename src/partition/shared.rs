@@ -128,7 +128,7 @@ impl Shared {
     }
 
     /// Fails if the partitions are open for reading only, if they were closed, or in a forked child.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn check_writable(&self) -> Result<()> {
         match &self.lock {
             Some(lock) => lock.check(),

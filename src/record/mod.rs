@@ -510,18 +510,11 @@ impl<'a> RecordRef<'a> {
     }
 }
 
-impl fmt::Debug for RecordRef<'_> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = |bytes: &[u8]| bytes.escape_ascii().to_string();
-        formatter
-            .debug_struct("RecordRef")
-            .field("topic", &self.topic())
-            .field("partition", &self.partition())
-            .field("offset", &self.offset())
-            .field("timestamp", &format_args!("{}", self.timestamp()))
-            .field("key", &self.key().map(text))
-            .field("value", &(!self.is_tombstone()).then(|| text(self.value())))
-            .field("headers", &self.headers().map(|header| (header.name, header.value.map(text))).collect::<Vec<_>>())
-            .finish()
-    }
+debug!(RecordRef<'_>, |record| topic: record.topic(), partition: record.partition(), offset: record.offset(),
+    timestamp: format_args!("{}", record.timestamp()), key: record.key().map(text),
+    value: (!record.is_tombstone()).then(|| text(record.value())),
+    headers: record.headers().map(|header| (header.name, header.value.map(text))).collect::<Vec<_>>());
+
+fn text(bytes: &[u8]) -> String {
+    bytes.escape_ascii().to_string()
 }

@@ -207,7 +207,7 @@ impl<S: State> Task<S> {
             for record in &records? {
                 let damaged = || {
                     let place = format!("{} at offset {}", record.topic_partition(), record.offset());
-                    Error::new(ErrorKind::Corrupt, format!("{place}: this is no part of a checkpoint, or one of another process"))
+                    error!(Corrupt, "{place}: this is no part of a checkpoint, or one of another process")
                 };
                 if target_of(&record).is_some() {
                     continue;

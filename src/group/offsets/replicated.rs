@@ -1,6 +1,7 @@
 //! The committed offsets of brokers that work together. All of them have the offsets, and there is no log.
 
 use super::*;
+use crate::Error;
 use crate::replication::{Change, Done, Waiting};
 use std::collections::BTreeSet;
 
@@ -117,7 +118,7 @@ impl State {
 /// The group and the partition of a commit.
 pub(crate) fn key_of(entry: &[u8]) -> Result<(Arc<str>, TopicPartition)> {
     let ((group, partition), ..) = decode(entry, None)?;
-    Ok((group, partition.ok_or_else(|| Error::new(ErrorKind::Corrupt, "the record is not about a partition"))?))
+    Ok((group, partition.ok_or_else(|| error!(Corrupt, "the record is not about a partition"))?))
 }
 
 /// Commits with which the groups that have read a topic begin at the first record of new partitions.
