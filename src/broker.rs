@@ -113,7 +113,7 @@ impl BrokerOptions {
         /// There can be any number of partitions: the one that was not used for the longest time is closed, and opened again when it is needed.
         ///
         #[doc = setter_example!()]
-        /// let broker = Broker::options().open_files_max(10).open_in_memory()?;
+        /// let broker = Broker::options().open_files_max(10).maintenance(Maintenance::Manual).open_in_memory()?;
         /// let devices = broker.create_topic("devices", TopicOptions::new().partitions(20))?;
         /// for number in 0..20 {
         ///     devices.partition(number)?.append([Record::new("online")]).wait()?;
