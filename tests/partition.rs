@@ -61,6 +61,40 @@ fn the_background_thread_syncs_before_appends_have_to() {
 }
 
 #[test]
+fn an_append_at_the_limit_goes_on_when_one_segment_is_synced() {
+    let disk = SimDisk::new(1);
+    let options = Partition::options().maintenance(Maintenance::Manual).segment_bytes_max(64 << 10).unsynced_bytes_max(256 << 10);
+    let log = options.durability(Durability::Written).open_in(disk.root()).unwrap();
+    let append = |log: &Partition| assert!(log.append([Record::new(&[7; 60_000])]).wait().is_ok());
+    append(&log);
+    log.flush().wait().unwrap();
+    (0..5).for_each(|_| append(&log));
+    assert_eq!(log.durable_offset(), 1);
+
+    // Each sync of a file needs a permit to end.
+    let (permit, permits) = crossbeam_channel::bounded::<()>(0);
+    disk.on_sync(move || permits.recv().unwrap_or_default());
+    let [syncer, appender] = [log.clone(), log.clone()];
+    let syncs = disk.count(Operation::Sync);
+    let syncer = std::thread::spawn(move || syncer.maintain());
+    while disk.count(Operation::Sync) == syncs {
+        std::thread::yield_now();
+    }
+    let (done, is_done) = crossbeam_channel::bounded(1);
+    std::thread::spawn(move || {
+        append(&appender);
+        done.send(())
+    });
+    std::thread::sleep(Duration::from_millis(20));
+    assert!(is_done.is_empty(), "the limit is reached");
+    (0..3).for_each(|_| permit.send(()).unwrap());
+    is_done.recv_timeout(Duration::from_secs(20)).expect("there is room again");
+    assert_eq!(log.durable_offset(), 1, "the sync is not over");
+    drop(permit);
+    syncer.join().unwrap().unwrap();
+}
+
+#[test]
 fn a_burst_is_synced_when_many_files_are_full_or_a_second_is_over() {
     let clock = Clock::manual(Timestamp::from_millis(0));
     let broker = Broker::options().clock(clock.clone()).open_in(SimDisk::new(1).root()).unwrap();

@@ -221,7 +221,9 @@ impl Shared {
         let _freeing = matches!(lack, Lack::Space(_)).then(|| self.freeing.lock());
         match lack {
             Lack::Sync if self.has_many_unsynced() => {
+                // A sync that runs makes room segment by segment. If the append waited for its end, the disk would be idle afterwards.
                 if let Some(partition) = self.partitions().iter().max_by_key(|partition| partition.writer.lock().unsynced_bytes)
+                    && !partition.upkeep.is_locked()
                     && let Err(error) = partition.sync()
                 {
                     if !partition.has_failed() {
