@@ -873,7 +873,9 @@ impl Frames {
             self.position = end;
             return Ok(rest.iter().all(|byte| *byte == 0));
         }
-        let zeros = rest.chunks_exact(WORD).take_while(|word| **word == [0; WORD]).count();
+        // Megabytes of zeros may be reserved, and whole blocks are compared much faster than words.
+        let zeros = rest.chunks_exact(1024).take_while(|block| **block == [0; 1024]).count() * (1024 / WORD);
+        let zeros = zeros + rest[zeros * WORD..].chunks_exact(WORD).take_while(|word| **word == [0; WORD]).count();
         self.position += (zeros.max(1) * WORD) as u32;
         Ok(zeros > 0)
     }
