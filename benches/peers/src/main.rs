@@ -29,6 +29,10 @@ use work::{ROWS, Row, is_peer};
 const ROUNDS: usize = 15;
 /// A log that has taken this time for a row is left out of its further rounds.
 const PATIENCE: Duration = Duration::from_secs(15);
+/// The goals compare annals with the simple loop, so these two have at least so many rounds.
+const ROUNDS_MIN: usize = 5;
+/// The files of one measurement have at most so many bytes.
+const MEMORY_MAX: u64 = 4608 << 20;
 /// If another log is so many times as fast in the first round, a log cannot be the best one, and is left out as well.
 const FAR_BEHIND: f64 = 3.0;
 
@@ -60,7 +64,8 @@ fn run(directory: &Path, rounds: usize, divisor: u64, word: &str) -> Result<()> 
     for (number, row) in ROWS.iter().enumerate().filter(|(_, row)| row.figures[0].name.contains(word)) {
         let mut times = vec![Duration::ZERO; row.logs.len()];
         for round in 1..=rounds {
-            for (log, time) in row.logs.iter().zip(&mut times).filter(|(_, time)| **time < PATIENCE) {
+            let must_run = |log| round <= ROUNDS_MIN && ["annals", "limit"].contains(&log);
+            for (log, time) in row.logs.iter().zip(&mut times).filter(|(log, time)| **time < PATIENCE || must_run(**log)) {
                 let (name, started) = (row.figures[0].name, Instant::now());
                 let results = in_processes(number, log, &directory.join(log), divisor)
                     .map_err(|error| format!("{name}, {log}: {error}"))?;
@@ -116,7 +121,7 @@ fn in_processes(row: usize, log: &str, directory: &Path, divisor: u64) -> Result
         }
     }
     // Small records take up to twice their size in a file.
-    take_memory(ROWS[row].bytes.min(1 << 30) * 3 / divisor)?;
+    take_memory((ROWS[row].bytes * 3).min(MEMORY_MAX) / divisor)?;
     let output = start("measure")?.wait_with_output()?;
     fs::remove_dir_all(directory)?;
     if divisor == 1 {
