@@ -867,6 +867,29 @@ fn damage_hides_no_record_behind_it() {
 }
 
 #[test]
+fn an_old_footer_behind_a_new_batch_is_no_seal() {
+    let directory = TempDir::new();
+    let open =
+        || Partition::options().maintenance(Maintenance::Manual).durability(Durability::Written).open(&*directory).unwrap();
+    let log = open();
+    // The index is longer than the next batch.
+    (0..100).for_each(|_| drop(log.append([Record::new(&[7; 5000])])));
+    log.close().unwrap();
+    let path = directory.join("tail-1");
+    let sealed = std::fs::read(&path).unwrap();
+    open().append([Record::new("not synced")]).wait().unwrap();
+
+    // A power cut has kept the new batch, and the old end of the file.
+    let mut torn = std::fs::read(&path).unwrap();
+    let kept = sealed.len() - 512;
+    torn.splice(kept.., sealed[kept..].iter().copied());
+    std::fs::write(&path, torn).unwrap();
+    let log = open();
+    assert_eq!(log.append([Record::new("next")]).wait().unwrap().offset(), 101);
+    assert_eq!(read(&log, 0).len(), 102);
+}
+
+#[test]
 fn a_kill_before_the_first_sync_brings_no_deleted_record_back() {
     let disk = SimDisk::new(1);
     let open = || options().durability(Durability::Written).open_in(disk.root()).unwrap();
