@@ -107,7 +107,6 @@
 #[macro_use]
 mod macros;
 
-#[macro_use]
 mod error;
 
 mod broker;
