@@ -236,7 +236,7 @@ impl PartitionOptions {
         /// The default is no limit.
         ///
         /// At the limit, the oldest complete files are deleted, also before their retention is over. With the retention `Forever`, appends
-        /// fail with [`NoSpace`](ErrorKind::NoSpace).
+        /// fail with [`NoSpace`](crate::ErrorKind::NoSpace).
         ///
         /// The log takes 20 KiB more for its metadata.
         ///
