@@ -132,6 +132,16 @@ impl Error {
     }
 }
 
+/// Makes an error: `error!(NotFound, "there is no topic {name}")`.
+macro_rules! error {
+    ($kind:ident, $($message:tt)+) => { $crate::Error::new($crate::ErrorKind::$kind, format!($($message)+)) };
+}
+
+/// Returns such an error, as `anyhow::bail` does.
+macro_rules! bail {
+    ($($error:tt)+) => { return Err(error!($($error)+)) };
+}
+
 /// `None` instead of an error of this kind.
 pub(crate) fn unless<T>(kind: ErrorKind, result: Result<T>) -> Result<Option<T>> {
     match result {

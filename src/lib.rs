@@ -107,6 +107,7 @@
 #[macro_use]
 mod macros;
 
+#[macro_use]
 mod error;
 
 mod broker;

@@ -1,15 +1,5 @@
 //! Macros for what many types of the crate have.
 
-/// Makes an error: `error!(NotFound, "there is no topic {name}")`.
-macro_rules! error {
-    ($kind:ident, $($message:tt)+) => { $crate::Error::new($crate::ErrorKind::$kind, format!($($message)+)) };
-}
-
-/// Returns such an error, as `anyhow::bail` does.
-macro_rules! bail {
-    ($($error:tt)+) => { return Err(error!($($error)+)) };
-}
-
 /// Methods that set a field and return the options. `linger: Duration => linger;` takes a `Duration` and sets the field `linger`.
 /// A method behind the field, as in `client_id: String => client_id, for_members;`, gets the name of the option.
 macro_rules! setters {

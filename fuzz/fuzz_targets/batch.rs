@@ -8,7 +8,7 @@ use libfuzzer_sys::fuzz_target;
 use record::{Batch, BatchRef, FRAME_LEN, Header, Record, RecordRef, Records, Timestamp, TimestampSource};
 use std::sync::Arc;
 
-// The next module uses them.
+// The comments of the next module use them.
 #[macro_use]
 #[path = "../../src/macros.rs"]
 #[allow(unused_macros)]

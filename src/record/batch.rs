@@ -222,10 +222,9 @@ impl Batch {
         if self.untimed > 0 {
             if self.untimed < self.count {
                 let (untimed, all) = (self.untimed, self.count);
-                bail!(
-                    InvalidInput,
-                    "{untimed} of {all} records in the batch have no timestamp: give one to all of them or to none"
-                );
+                let message =
+                    format!("{untimed} of {all} records in the batch have no timestamp: give one to all of them or to none");
+                return Err(Error::new(ErrorKind::InvalidInput, message));
             }
             (self.base_timestamp, self.max_timestamp) = (now.as_millis(), now.as_millis());
         }
