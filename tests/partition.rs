@@ -890,6 +890,25 @@ fn an_old_footer_behind_a_new_batch_is_no_seal() {
 }
 
 #[test]
+fn appends_after_a_kill_fill_the_reserved_space() {
+    let append = |log: &Partition| assert!(log.append([Record::new(&[7; 1000])]).wait().is_ok());
+    // The second size is less than the file has already.
+    for (segment_bytes_max, file_count) in [(1 << 20, 1), (104_000, 2)] {
+        let disk = SimDisk::new(1);
+        let log = options().segment_bytes_max(1 << 20).open_in(disk.root()).unwrap();
+        (0..92).for_each(|_| append(&log));
+        let disk = disk.after_kill();
+        let log = options().segment_bytes_max(segment_bytes_max).open_in(disk.root()).unwrap();
+        let writes = disk.count(Operation::Write);
+        log.append_with(Durability::Written, [Record::new("fits")]).wait().unwrap();
+        assert_eq!(disk.count(Operation::Write), writes + 1, "the zeros are not written again");
+        (0..10).for_each(|_| append(&log));
+        assert_eq!(disk.files().iter().filter(|(name, _)| name != "/state").count(), file_count);
+        assert_eq!(read(&options().open_in(disk.after_power_cut().root()).unwrap(), 0).len(), 103);
+    }
+}
+
+#[test]
 fn a_kill_before_the_first_sync_brings_no_deleted_record_back() {
     let disk = SimDisk::new(1);
     let open = || options().durability(Durability::Written).open_in(disk.root()).unwrap();

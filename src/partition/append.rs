@@ -63,7 +63,7 @@ pub(super) struct Writer {
     pub(super) reserved: u32,
     /// A part of the last segment in memory.
     pub(super) window: Window,
-    /// Something may lie behind the last batch that another process or `seal` has written. It is removed before the next append.
+    /// Something may lie behind the last batch that another process or `seal` has written. It is removed before more is reserved.
     pub(super) has_rest: bool,
     /// The next batch goes to a new segment.
     pub(super) is_old: bool,

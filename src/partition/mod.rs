@@ -41,7 +41,7 @@ use crate::error::unless;
 use crate::receipt::{Appended, Durability, DurableLog, FirstError, Receipt};
 use crate::record::TopicPartition;
 use crate::schedule::Maintenance;
-use crate::segment::{Name, Segment};
+use crate::segment::{HEADER_LEN, Name, Segment};
 use crate::wait::Watermark;
 use crate::{Error, ErrorKind, Result};
 use append::{AppendSettings, Writer};
@@ -853,6 +853,11 @@ impl Inner {
         if !is_writer || !is_closed || plan.tails.len() > 1 {
             plan.tails.into_iter().for_each(|segment| writer.push(segment, &self.shared));
             writer.last_batch = mark.map_or(writer.last_batch, |mark| mark.last_batch);
+        }
+        if is_writer && !is_closed && writer.has_state && last.end() > HEADER_LEN {
+            // Only zeros follow. Cutting them off may wait for the disk, so the next appends fill them. They do that by system calls,
+            // because a copy of the file may have holes there.
+            writer.reserved = u64::from(last.file_len()?).min(self.settings.lock().segment_bytes_max) as u32;
         }
         Ok(())
     }
