@@ -908,6 +908,21 @@ fn appends_after_a_kill_fill_the_reserved_space() {
     }
 }
 
+/// A file system that copies on write may have no space for bytes that were reserved.
+#[test]
+fn a_refused_batch_does_not_come_back() {
+    for seed in 0..20 {
+        let disk = SimDisk::new(seed);
+        let log = options().open_in(disk.root()).unwrap();
+        log.append([Record::new("a")]).wait().unwrap();
+        disk.inject(Fault::new(Operation::Write).error(ErrorKind::NoSpace));
+        // The part that is not written is the same as the zeros in the file.
+        assert_eq!(log.append([Record::new(&[0; 1000])]).wait().unwrap_err().kind(), ErrorKind::NoSpace);
+        assert_eq!(options().open_in(disk.after_kill().root()).unwrap().log_end_offset(), 1, "seed {seed}");
+        assert_eq!(log.append([Record::new("b")]).wait().unwrap().offset(), 1);
+    }
+}
+
 #[test]
 fn a_kill_before_the_first_sync_brings_no_deleted_record_back() {
     let disk = SimDisk::new(1);

@@ -340,9 +340,23 @@ impl Inner {
         }
         let active = writer.tails.last().expect("there is room in it");
         let time = time.unwrap_or(writer.time);
-        active.append(&mut writer.window, framed, time).map_err(|error| self.fail_unless_refused(error))?;
+        if let Err(error) = active.append(&mut writer.window, framed, time) {
+            return Err(self.take_back(writer, error));
+        }
         (writer.last_batch, writer.position) = (writer.position, active.end());
         Ok(Some(active.next_offset()))
+    }
+
+    /// Removes what a refused write has left. If only zeros of the batch are missing, it would be found after a crash.
+    #[cold]
+    fn take_back(&self, writer: &mut Writer, error: Error) -> Error {
+        let error = self.fail_unless_refused(error);
+        if let Some(active) = writer.tails.last().filter(|_| !self.has_failed()) {
+            (writer.window, writer.reserved, writer.has_rest) = (Window::default(), writer.position, true);
+            // After an error, the next append tries it again.
+            let _ = active.clear_rest(0);
+        }
+        error
     }
 
     #[cold]
