@@ -908,6 +908,22 @@ fn appends_after_a_kill_fill_the_reserved_space() {
     }
 }
 
+#[test]
+fn the_limit_of_unsynced_bytes_holds_after_a_kill() {
+    let disk = SimDisk::new(1);
+    let options = options().segment_bytes_max(8 << 20).durability(Durability::Written);
+    let append = |log: &Partition, count| (0..count).for_each(|_| assert!(log.append([Record::new(&[7; 1000])]).wait().is_ok()));
+    // The file has 4 MiB then, and nearly half of it is free.
+    let log = options.clone().clock(Clock::manual(Timestamp::from_millis(0))).open_in(disk.root()).unwrap();
+    append(&log, 2000);
+    log.flush().wait().unwrap();
+    let disk = disk.after_kill();
+    let log = options.unsynced_bytes_max(4096).open_in(disk.root()).unwrap();
+    let syncs = disk.count(Operation::Sync);
+    append(&log, 100);
+    assert!(disk.count(Operation::Sync) > syncs);
+}
+
 /// A file system that copies on write may have no space for bytes that were reserved.
 #[test]
 fn a_refused_batch_does_not_come_back() {

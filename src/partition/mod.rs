@@ -857,7 +857,8 @@ impl Inner {
         if is_writer && !is_closed && writer.has_state && last.end() > HEADER_LEN {
             // Only zeros follow. Cutting them off may wait for the disk, so the next appends fill them. They do that by system calls,
             // because a copy of the file may have holes there.
-            writer.reserved = u64::from(last.file_len()?).min(self.settings.lock().segment_bytes_max) as u32;
+            let unsynced_end = self.shared.limits.unsynced_bytes_max.saturating_add(last.end().into());
+            writer.reserved = u64::from(last.file_len()?).min(self.settings.lock().segment_bytes_max).min(unsynced_end) as u32;
         }
         Ok(())
     }
