@@ -164,3 +164,13 @@ mod pages {
     #[doc = include_str!("../docs/cluster.md")]
     struct Cluster;
 }
+
+/// The one of the three numbers that belongs to the chosen size of the tests. `tests/support` says how to choose it.
+#[cfg(test)]
+fn test_size(quick: u64, ci: u64, full: u64) -> u64 {
+    match std::env::var("ANNALS_PROOF").as_deref() {
+        Ok("full") => full,
+        Ok("ci") => ci,
+        _ => quick,
+    }
+}

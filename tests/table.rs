@@ -251,7 +251,7 @@ fn a_table_that_has_missed_a_tombstone_is_right() {
 
 #[test]
 fn a_table_has_what_was_acknowledged() {
-    for seed in 0..20 {
+    for seed in 0..support::size(4, 20, 200) {
         let random = &mut Rng::with_seed(seed);
         let clock = clock();
         let (broker, topic) = broker(&clock, 3);
@@ -319,7 +319,7 @@ fn a_table_has_what_was_confirmed_while_it_is_compacted() {
     let (log, confirmed, is_done) = (topic.partition(0).unwrap(), AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            for number in 1..=30_000_u64 {
+            for number in 1..=support::size(5_000, 30_000, 30_000) {
                 let others = format!("{}", number % 50);
                 drop(log.append([Record::new(&number.to_string()).key("k"), Record::new(&[7; 50]).key(&others)]));
                 confirmed.store(number, Ordering::Release);

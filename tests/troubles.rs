@@ -245,7 +245,7 @@ fn open(disk: &SimDisk, clock: &Clock) -> Broker {
 /// Nobody is there to free space on a device. So it has to read and to delete although its disk is full, also after a restart.
 #[test]
 fn a_disk_that_is_full_at_the_start_can_be_emptied() {
-    for seed in 0..24 {
+    for seed in 0..size(6, 24, 24) {
         let (mut disk, clock, partitions) = (SimDisk::new(seed), Clock::manual(Timestamp::from_millis(0)), 1 + seed as u32 % 3);
         disk.set_budget((1 + seed / 12) << 20);
         // With large files, each partition has just one.

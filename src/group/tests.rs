@@ -322,11 +322,7 @@ impl Model {
 /// SEMANTICS 29, 30, 34, 35, 39
 #[test]
 fn a_partition_has_one_owner_whoever_comes_and_goes() {
-    let count = match std::env::var("ANNALS_PROOF").as_deref() {
-        Ok("full") => 100_000,
-        Ok("ci") => 5_000,
-        _ => 500,
-    };
+    let count = crate::test_size(100, 5_000, 100_000);
     let mut moves = 0;
     for seed in 0..count {
         let run = || {

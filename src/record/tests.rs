@@ -129,6 +129,8 @@ fn any_records() -> impl Strategy<Value = Vec<Plain>> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(crate::test_size(32, 256, 10_000) as u32))]
+
     #[test]
     fn records_come_back(records in any_records()) {
         let batch = build(&records, TimestampSource::Producer);

@@ -270,5 +270,5 @@ fn run(seed: u64) -> u64 {
 
 #[test]
 fn crashes_change_no_result() {
-    repeat("crashes of stream processes", size(150, 5_000, 1_000_000), run);
+    repeat("crashes of stream processes", size(50, 5_000, 1_000_000), run);
 }

@@ -267,7 +267,7 @@ fn run(seed: u64) -> u64 {
 
 #[test]
 fn nothing_acknowledged_is_lost() {
-    repeat("crash images of a broker", size(2_000, 150_000, 3_000_000), run);
+    repeat("crash images of a broker", size(1_000, 150_000, 3_000_000), run);
 }
 
 /// A process is killed before it has synced the names of its topics. The next one goes on, and then the power is cut.
@@ -278,7 +278,7 @@ fn a_power_cut_takes_no_topics_that_a_killed_process_has_left() {
         let orders = broker.ensure_topic("orders", TopicOptions::new())?;
         broker.producer().build()?.send(&orders, Record::new("a"))?.wait()
     };
-    for killed_after in 0..40 {
+    for killed_after in (0..40).step_by(size(3, 1, 1) as usize) {
         let disk = SimDisk::new(killed_after);
         disk.stop_after(killed_after);
         let _ = send(&disk);

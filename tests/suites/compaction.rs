@@ -170,7 +170,7 @@ fn run(seed: u64) -> u64 {
     let clock = Clock::manual(Timestamp::from_millis(0));
     let deletes = random.u8(..4) == 0;
     let mut images = 0;
-    for _ in 0..4 {
+    for _ in 0..size(2, 4, 4) {
         let log = open(&disk, &clock).unwrap_or_else(|error| panic!("{error}"));
         model.check(&log);
         let mut followers: Vec<_> = (0..4).map(|_| Follower::new(&log)).collect();
@@ -218,7 +218,7 @@ fn run(seed: u64) -> u64 {
 // SEMANTICS 42, 43
 #[test]
 fn readers_end_with_the_last_value_of_each_key() {
-    repeat("crash images of a compacted partition", size(500, 50_000, 1_000_000), run);
+    repeat("crash images of a compacted partition", size(300, 50_000, 1_000_000), run);
 }
 
 /// A log that was compacted, and its files.
@@ -241,7 +241,7 @@ fn damage_of_a_compacted_file_is_reported() {
     let (mut found, mut harmless) = (0, 0);
     let disk = disk.after_kill();
     for (path, len) in disk.files().into_iter().filter(|(path, _)| path.ends_with(".log")) {
-        for position in (0..len).step_by(size(7, 3, 1) as usize) {
+        for position in (0..len).step_by(size(19, 3, 1) as usize) {
             let disk = disk.after_kill();
             disk.flip_bit(&path, position, position as u8).unwrap();
             let read = || {

@@ -87,9 +87,9 @@ fn a_flipped_bit_is_never_served() {
         let (mut found, mut harmless, mut lost_last) = (0, 0, 0);
         for name in disk.root().names().unwrap() {
             let bytes = read_file(&disk, &name);
-            // At the smallest size only some bytes, and all that are not in the middle of a file.
-            let step = size(53, 1, 1) as usize;
-            for at in (0..bytes.len()).filter(|at| at % step == 0 || *at < 100 || at + 100 > bytes.len()) {
+            // At the smallest size only some bytes, and more of those at the ends of a file.
+            let step = |at: usize| if at < 100 || at + 100 > bytes.len() { size(3, 1, 1) } else { size(101, 1, 1) };
+            for at in (0..bytes.len()).filter(|at| at.is_multiple_of(step(*at) as usize)) {
                 let mut bytes = bytes.clone();
                 bytes[at] ^= 1 << random.u8(..8);
                 match read_all(&with_file(&disk, &name, &bytes)) {

@@ -71,7 +71,7 @@ fn fail_each<A: Default>(what: &str, work: fn(&SimDisk, &mut A) -> Result<()>, c
     let sound = SimDisk::new(0);
     work(&sound, &mut A::default()).unwrap();
     let count = sound.count(Operation::Any);
-    let step = size(13, 1, 1);
+    let step = size(23, 1, 1);
     for after in (0..count).step_by(step as usize) {
         for kind in [ErrorKind::Io, ErrorKind::NoSpace, ErrorKind::TooManyFiles] {
             let fault = Fault::new(Operation::Any).after(after).error(kind);

@@ -293,7 +293,7 @@ fn run(seed: u64) -> u64 {
 // SEMANTICS 10, 21, 22
 #[test]
 fn nothing_acknowledged_is_lost() {
-    repeat("crash images of a partition", size(5_000, 350_000, 7_000_000), run);
+    repeat("crash images of a partition", size(3_000, 350_000, 7_000_000), run);
 }
 
 /// A power cut during the first sync can keep the state and lose the space for the marks. The first mark then ends the file.
@@ -320,7 +320,7 @@ fn a_power_cut_takes_no_names_that_a_killed_process_has_left() {
         log.delete_records(log.log_end_offset() - 1)?;
         Ok::<_, annals::Error>(log.log_end_offset())
     };
-    for killed_after in 0..60 {
+    for killed_after in (0..60).step_by(size(3, 1, 1) as usize) {
         let disk = SimDisk::new(killed_after);
         disk.stop_after(killed_after);
         let _ = work(&disk);
@@ -359,7 +359,7 @@ fn a_deleted_file_does_not_come_back_with_its_old_name() -> Result<()> {
 /// A process is killed while it removes the mark of a truncated log. The page cache has a torn mark then, and the disk still has the old one.
 #[test]
 fn the_mark_of_truncated_records_does_not_come_back() -> Result<()> {
-    for (seed, kill_after) in (0..20).flat_map(|seed| (0..14).map(move |kill_after| (seed, kill_after))) {
+    for (seed, kill_after) in (0..size(3, 20, 20)).flat_map(|seed| (0..14).map(move |kill_after| (seed, kill_after))) {
         let disk = SimDisk::new(seed);
         let log = open(&disk)?;
         log.append([Record::new("a")]).wait()?;
