@@ -288,6 +288,9 @@ fn files_are_dumped() {
         assert!(segment.contains(part), "{part:?} is missing in\n{segment}");
     }
     assert!(dump("0/state").contains("log_start=0"));
+    // A fast log prepares its next file, which has no header yet.
+    std::fs::write(data.join("orders/0/new-2"), [0; 8192]).unwrap();
+    assert_eq!(dump("0/new-2").trim(), "0 free bytes=8192");
 }
 
 #[test]
