@@ -185,3 +185,23 @@ fn each_operation_of_a_broker_fails() {
         }
     });
 }
+
+/// A failed sync loses bytes only by chance, and the next change writes the file again. So the test above can miss this.
+#[test]
+fn no_failed_sync_is_overlooked_when_a_topic_is_changed() -> Result<()> {
+    for after in 0.. {
+        let disk = SimDisk::new(after);
+        let broker = open_broker(&disk, &clock())?;
+        broker.create_topic("t", TopicOptions::new())?;
+        let before = disk.count(Operation::Sync);
+        disk.inject(Fault::new(Operation::Sync).after(after));
+        let result = broker.alter_topic("t", |options| options.partitions(2));
+        let has_failed = disk.count(Operation::Sync) > before + after;
+        assert_eq!(result.is_err(), has_failed, "after {after} syncs");
+        if !has_failed {
+            assert!(after > 0, "nothing was synced");
+            break;
+        }
+    }
+    Ok(())
+}
