@@ -155,6 +155,38 @@ fn a_forked_child_gets_an_error_from_each_call() {
     });
 }
 
+/// Nothing would look at the files for a child that waits, because it has no background thread.
+#[test]
+fn a_forked_child_cannot_follow_a_writer() {
+    type Call = fn(&Broker, &Partition, &mut Consumer) -> Result<()>;
+    let calls: [(&str, Call); 9] = [
+        ("Partition::read", |_, log, _| log.read(0).next().expect("there is a record").map(drop)),
+        ("Reader::readable", |_, log, _| poll(log.read(1).readable())),
+        ("Partition::stats", |_, log, _| log.stats().map(drop)),
+        ("Partition::maintain", |_, log, _| log.maintain()),
+        ("Partition::close", |_, log, _| log.close()),
+        ("Consumer::poll", |_, _, consumer| consumer.poll(Duration::ZERO).map(drop)),
+        ("Consumer::recv", |_, _, consumer| poll(consumer.recv())),
+        ("Broker::topics", |broker, _, _| broker.topics().map(drop)),
+        ("Broker::close", |broker, _, _| broker.close()),
+    ];
+    alone("a_forked_child_cannot_follow_a_writer", || {
+        let place = TempDir::new();
+        let written = Broker::open(&*place).unwrap().create_topic("t", TopicOptions::new()).unwrap().partition(0).unwrap();
+        written.append([Record::new("42")]).wait().unwrap();
+        written.close().unwrap();
+        let broker = Broker::open_read_only(&*place).unwrap();
+        let log = broker.topic("t").unwrap().partition(0).unwrap();
+        let mut consumer = broker.consumer().assign([("t", 0)]).build().unwrap();
+        assert_eq!(consumer.poll(SECOND).unwrap().len(), 1);
+        for (name, call) in calls {
+            let is_refused =
+                || call(&broker, &log, &mut consumer).is_err_and(|error| error.to_string().contains("before a fork"));
+            assert_eq!(in_a_child_with(is_refused, |mut is_refused| is_refused().into()).1, Some(1), "{name}");
+        }
+    });
+}
+
 /// A service opens its log too early, and becomes a daemon: it forks, and the parent ends.
 #[test]
 fn a_daemon_can_open_its_log_again() {

@@ -625,11 +625,11 @@ impl Partition {
     /// Closes the partition when its broker is closed.
     pub(crate) fn close_here(&self) -> Result<()> {
         let inner = &*self.inner;
+        inner.shared.check()?;
         if self.is_read_only() {
             self.abandon();
             return Ok(());
         }
-        inner.shared.check_writable()?;
         let schedule = &inner.shared.schedule;
         if schedule.maintenance == Maintenance::Background {
             // A process that ends within a second has no other chance to compact the log.
@@ -865,8 +865,9 @@ impl Inner {
 
     /// Looks at what another process has written, if the partition is open for reading only.
     fn refresh(&self) -> Result<()> {
+        self.shared.check()?;
         if self.shared.lock.is_some() {
-            return self.shared.check();
+            return Ok(());
         }
         if self.writer.lock().tails.is_empty() && self.shared.lacks_files() {
             self.shared.make_room(Lack::File)?;

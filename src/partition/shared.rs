@@ -67,6 +67,8 @@ pub(super) const REFUSALS_MAX: u32 = 100;
 pub(crate) struct Shared {
     /// The right to write. `None`: all partitions are open for reading only.
     pub(crate) lock: Option<Lock>,
+    /// The same lock. For reading only, it is one that keeps nobody out, and tells a forked child from its parent.
+    process: Lock,
     /// Does the work that nobody waits for. It also has the clock.
     pub(crate) schedule: Arc<Schedule>,
     /// For work that has to be done in time.
@@ -104,6 +106,7 @@ impl Shared {
 
     pub(crate) fn new(options: &SharedOptions, lock: Option<Lock>, schedule: Arc<Schedule>, timer: Arc<Schedule>) -> Arc<Self> {
         Arc::new(Self {
+            process: lock.clone().unwrap_or_else(|| Lock::new("this log", || ())),
             lock,
             schedule,
             timer,
@@ -124,7 +127,7 @@ impl Shared {
     /// Fails if the partitions were closed, or in a forked child.
     #[inline]
     pub(crate) fn check(&self) -> Result<()> {
-        self.lock.as_ref().map_or(Ok(()), Lock::check)
+        self.process.check()
     }
 
     /// Fails if the partitions are open for reading only, if they were closed, or in a forked child.

@@ -139,6 +139,7 @@ impl Inner {
 
     /// Does what is due in the background. Returns when there will be more to do.
     pub(super) fn maintain(&self) -> Result<Option<Duration>> {
+        self.shared.check()?;
         if self.shared.lock.is_none() {
             // Who waits looks at the files itself.
             self.wake_all();
