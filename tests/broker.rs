@@ -170,11 +170,9 @@ fn other_directories_are_refused() {
         let disk = SimDisk::new(1);
         disk.root().create(file).unwrap();
         assert_eq!(kind(open(&disk)), expected);
+        assert_eq!(kind(Partition::options().open_in(disk.root())), expected);
         assert_eq!(disk.files().len(), 1, "nothing was changed");
     }
-    let disk = SimDisk::new(1);
-    disk.root().create("manifest").unwrap();
-    assert_eq!(kind(Partition::options().open_in(disk.root())), ErrorKind::Unsupported);
     let disk = SimDisk::new(1);
     Partition::options().open_in(disk.root()).unwrap().append([Record::new("x")]).wait().unwrap();
     let error = open(&disk.after_kill()).unwrap_err();
@@ -189,6 +187,21 @@ fn a_partition_of_a_broker_is_not_opened_by_itself() {
     log.append([Record::new("a")]).wait().unwrap();
     assert_eq!(kind(Partition::open(place.join("t/0"))), ErrorKind::InvalidInput);
     assert_eq!(values(&Partition::open_read_only(place.join("t/0")).unwrap()), ["a"]);
+}
+
+/// With a file `state` in it, the directory would look like a single partition from then on.
+#[test]
+fn a_broker_or_a_topic_is_not_opened_as_a_partition() {
+    let place = TempDir::new();
+    let broker = Broker::open(&*place).unwrap();
+    broker.create_topic("t", TopicOptions::new()).unwrap();
+    broker.close().unwrap();
+    for path in [place.to_owned(), place.join("t")] {
+        for error in [Partition::open(&path).unwrap_err(), Partition::open_read_only(&path).unwrap_err()] {
+            assert!(error.kind() == ErrorKind::InvalidInput && error.to_string().contains("Broker::open"), "{error}");
+        }
+    }
+    assert_eq!(Broker::open(&*place).unwrap().topics().unwrap(), ["t"]);
 }
 
 #[test]

@@ -204,7 +204,7 @@ impl Partition {
     /// - `Locked`: another process or another handle has it open for writing.
     /// - `Corrupt`: records that were on the disk are damaged or missing. The message says where, and nothing was changed. The partition can
     ///   still be opened for reading, and [`Partition::repair`] copies all good records.
-    /// - `InvalidInput`: an option is outside its bounds, or the partition belongs to a topic.
+    /// - `InvalidInput`: an option is outside its bounds, the partition belongs to a topic, or the directory is a broker or a topic.
     /// - `ReadOnly`: this user may not write there.
     /// - `Unsupported`: another version of annals has written the files.
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
@@ -225,7 +225,8 @@ impl Partition {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `NotFound` if there is no such directory, `Unsupported` if another version of annals has written the files.
+    /// `NotFound` if there is no such directory, `InvalidInput` if it is a broker or a topic. `Unsupported` if another version of annals has
+    /// written the files.
     pub fn open_read_only(path: impl AsRef<Path>) -> Result<Self> {
         Self::options().open_read_only(path)
     }
