@@ -383,10 +383,7 @@ impl Producer {
         open.iter().for_each(|open| open.append());
         let unflushed = open.into_iter().rev().map(|open| {
             let (mut state, records) = (open.state.lock(), open.log.all_appended());
-            if state.error.is_none()
-                && let Some(error) = open.log.cut_since(state.truncations)
-            {
-                open.note_error(&mut state, &error);
+            if open.note_cut(&mut state) {
                 state.truncations = records.truncations;
             }
             let on_its_way = state.on_its_way.clone();
@@ -561,11 +558,18 @@ impl OpenBatch {
         }
     }
 
+    /// Lets the next flush say that records may be lost, if that is so and there is no other error. Returns whether it has done that.
+    #[cold]
+    fn note_cut(&self, state: &mut State) -> bool {
+        let error = self.log.cut_since(state.truncations).filter(|_| state.error.is_none());
+        error.inspect(|error| self.note_error(state, error)).is_some()
+    }
+
     /// Whether the partition was closed or deleted, and all errors were reported.
     #[inline]
     fn is_over(&self) -> bool {
         let is_idle = |state: &State| state.sent.is_none() && state.on_its_way.is_none() && state.error.is_none();
-        self.log.is_closed() && self.state.try_lock().is_some_and(|state| is_idle(&state))
+        self.log.is_closed() && self.state.try_lock().is_some_and(|mut state| !self.note_cut(&mut state) && is_idle(&state))
     }
 
     /// Appends the record at once, or lets it wait for others until they have `batch_bytes` or the linger is over.

@@ -800,6 +800,27 @@ fn a_flush_says_if_a_record_was_lost() {
     assert!((0..20).filter(|seed| is_lost(*seed)).count() > 0);
 }
 
+/// The partition is closed after a failure and opened by its topic. The producer has the old handle, which knows nothing of the new one.
+#[test]
+fn a_flush_says_if_a_partition_was_closed_without_its_records() {
+    for durability in [Durability::Durable, Durability::Written] {
+        let disk = SimDisk::new(1);
+        let broker = open(&disk).unwrap();
+        let topic = broker.create_topic("t", TopicOptions::new()).unwrap();
+        let (log, producer) = (topic.partition(0).unwrap(), broker.producer().durability(durability).build().unwrap());
+        drop(producer.send(&topic, Record::new("a")).unwrap());
+        let unsynced = log.append([Record::new("b")]);
+        disk.inject(Fault::new(Operation::Sync));
+        log.close().unwrap_err();
+        // Not `Conflict`, because the record may be there.
+        assert_eq!(kind(unsynced.wait()), ErrorKind::Closed);
+        assert_eq!(kind(producer.send(&topic, Record::new("c"))), ErrorKind::Conflict);
+        assert_eq!(kind(producer.flush().wait()), ErrorKind::Conflict);
+        producer.send(&topic, Record::new("c")).unwrap();
+        producer.close().unwrap();
+    }
+}
+
 /// The disk was full when the linger ended, long before the broker is closed.
 #[test]
 fn closing_a_broker_returns_the_error_of_a_batch_that_nobody_asked_for() {

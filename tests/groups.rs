@@ -477,6 +477,25 @@ fn a_full_disk_stops_only_the_commit() {
     assert_eq!(World::on(world.disk.after_power_cut(), world.clock.clone()).committed("t", 0), Some(5));
 }
 
+/// The partition is opened again by its topic, and other records may get the same offsets.
+#[test]
+fn a_commit_ends_with_a_partition_that_was_closed_without_its_records() {
+    let world = World::new();
+    let topic = world.topic("t", 1);
+    append(&topic, 0, 5);
+    let mut member = world.member("t").read_level(Durability::Written).build().unwrap();
+    member.poll(NOW).unwrap();
+    member.commit().wait().unwrap();
+    let log = topic.partition(0).unwrap();
+    log.append_with(Durability::Written, [Record::new("x"); 5]).wait().unwrap();
+    assert_eq!(member.poll(NOW).unwrap().len(), 5);
+    drop(member.commit());
+    world.disk.inject(Fault::new(Operation::Sync));
+    log.close().unwrap_err();
+    append(&topic, 0, 7);
+    assert_eq!(world.committed("t", 0), Some(5));
+}
+
 #[test]
 fn commits_go_on_after_a_failed_sync() {
     let world = World::new();

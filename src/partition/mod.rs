@@ -605,7 +605,8 @@ impl Partition {
 
     /// Syncs and closes the partition.
     ///
-    /// All handles fail from then on, and the directory can be opened again.
+    /// All handles fail from then on, and the directory can be opened again. In a topic, [`Topic::partition`](crate::Topic::partition) and
+    /// producers open it again. Consumers do not: they get `NotFound`, and make no more automatic commits for it. So close them first.
     ///
     #[doc = example!(log)]
     /// log.close()?;
@@ -651,6 +652,10 @@ impl Partition {
         let result = synced.and_then(|()| inner.rest(&mut upkeep)).map(|()| inner.note_time(&mut upkeep, 1));
         // After an error, the last files are still open.
         inner.writer.lock().close(&inner.shared);
+        if inner.durable.get() < inner.end.get() {
+            // Producers and commits that have this handle do not hear what the next open finds.
+            inner.cuts.write().add(inner.durable.get());
+        }
         drop(upkeep);
         inner.wake_all();
         if let Some(lock) = inner.shared.lock.as_ref().filter(|_| inner.id.topic.is_empty()) {
@@ -780,7 +785,11 @@ impl Inner {
         let cuts = self.cuts.read();
         match cuts.since(records.truncations) {
             Some(cut) if cut < records.next_offset => {
-                Some(Err(error!(Conflict, "the log was truncated at offset {cut}, and with it these records")))
+                // If it was closed after a failure, they may still be there.
+                Some(
+                    self.check_open()
+                        .and(Err(error!(Conflict, "the log was truncated at offset {cut}, and with it these records"))),
+                )
             }
             _ if self.durable.get() >= records.next_offset => Some(Ok(())),
             _ => self.check().err().map(Err),
