@@ -21,9 +21,10 @@ use crate::clock::Clock;
 use crate::disk::{Directory, Lock, RealDirectory, WriteMode};
 use crate::error::unless;
 use crate::group::members::TopicFacts;
-use crate::group::offsets::OFFSETS_TOPIC;
+use crate::group::offsets::{Key, OFFSETS_TOPIC};
 use crate::group::{GroupDescription, Groups};
 use crate::partition::{Compaction, Partition, PartitionStats, Shared, SharedOptions, TopicOptions};
+use crate::receipt::Receipt;
 use crate::record::TopicPartition;
 
 use crate::schedule::{self, Maintenance, Schedule};
@@ -654,6 +655,9 @@ impl Broker {
             self.timer().close();
             self.timer().run_all();
             left = replication.close();
+        } else if !self.is_read_only() {
+            // The disk may have been full when they were committed. If it still is, closing does not fail for that.
+            let _ = self.store_commits(inner.groups.offsets.unstored());
         }
         // Without a check, because another thread may have closed it meanwhile.
         let mut topics = inner.topics.lock();
@@ -797,6 +801,16 @@ impl Broker {
         self.check()?;
         self.inner.groups.offsets.load(&|| self.offsets_partition(false))?;
         Ok(&self.inner.groups)
+    }
+
+    /// Stores what was committed under these keys. The first commit creates the log for it.
+    pub(crate) fn store_commits(&self, keys: Vec<Key>) -> Result<Receipt<()>> {
+        if keys.is_empty() {
+            return Ok(Receipt::done(Ok(())));
+        }
+        let offsets = &self.inner.groups.offsets;
+        offsets.load(&|| self.offsets_partition(true))?;
+        offsets.store(keys)
     }
 
     /// The partition with the committed offsets. It does not exist before somebody has committed, or wants to.

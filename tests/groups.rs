@@ -477,6 +477,27 @@ fn a_full_disk_stops_only_the_commit() {
     assert_eq!(World::on(world.disk.after_power_cut(), world.clock.clone()).committed("t", 0), Some(5));
 }
 
+/// Otherwise the group would begin at a later end after a restart.
+#[test]
+fn the_start_of_a_group_is_stored_when_there_is_space_again() {
+    for is_closed in [false, true] {
+        let world = World::new();
+        let topic = world.topic("t", 1);
+        append(&topic, 0, 5);
+        world.disk.set_budget(world.disk.used_bytes());
+        let mut member = world.member("t").start_at(StartAt::Latest).build().unwrap();
+        assert!(member.poll(NOW).unwrap().is_empty());
+        world.disk.set_budget(u64::MAX);
+        append(&topic, 0, 5);
+        if is_closed {
+            world.broker.close().unwrap();
+        } else {
+            assert_eq!(member.poll(NOW).unwrap().len(), 5);
+        }
+        assert_eq!(World::on(world.disk.after_power_cut(), world.clock.clone()).committed("t", 0), Some(5), "{is_closed}");
+    }
+}
+
 /// The partition is opened again by its topic, and other records may get the same offsets.
 #[test]
 fn a_commit_ends_with_a_partition_that_was_closed_without_its_records() {

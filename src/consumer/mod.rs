@@ -64,6 +64,8 @@ pub struct Consumer {
     /// Set by the program to end a poll.
     wakeup: Arc<Signal>,
     next_auto_commit: Duration,
+    /// Where the group begins could not be stored. Each poll tries it again.
+    has_unstored_start: bool,
     /// Automatic commits that other brokers may not have yet.
     #[cfg(feature = "cluster")]
     auto_commits: Vec<Receipt<()>>,
@@ -167,6 +169,10 @@ impl Consumer {
             return Ok(Some(Records::default()));
         }
         self.options.broker.check()?;
+        if let Some(group) = self.group.as_ref().filter(|_| self.has_unstored_start) {
+            self.has_unstored_start =
+                self.options.broker.store_commits(group.offsets.unstored()).and_then(Receipt::wait).is_err();
+        }
         self.follow_group(true)?;
         if self.group.as_ref().is_some_and(|group| group.timer.clock.now() >= self.next_auto_commit) {
             // What earlier polls have returned counts as done now.
@@ -326,7 +332,7 @@ impl Consumer {
         }
         let committed = self.commit_where(|assigned| assigned.committed.is_none());
         if !self.options.broker.is_replicated() {
-            let _ = committed.and_then(Receipt::wait);
+            self.has_unstored_start |= committed.and_then(Receipt::wait).is_err() && !self.options.broker.is_read_only();
         }
     }
 
@@ -497,7 +503,7 @@ impl Consumer {
     ) -> Receipt<()> {
         let offsets = offsets.into_iter().map(|(partition, offset)| (partition.into(), offset.into()));
         let keys = self.note_commits(offsets.collect());
-        keys.and_then(|keys| self.store_commits(keys)).unwrap_or_else(|error| Receipt::done(Err(error)))
+        keys.and_then(|keys| self.options.broker.store_commits(keys)).unwrap_or_else(|error| Receipt::done(Err(error)))
     }
 
     /// Lets the group know what is committed.
@@ -544,15 +550,6 @@ impl Consumer {
         })
     }
 
-    fn store_commits(&self, keys: Vec<Key>) -> Result<Receipt<()>> {
-        if keys.is_empty() {
-            return Ok(Receipt::done(Ok(())));
-        }
-        let offsets = &self.group()?.offsets;
-        offsets.load(&|| self.options.broker.offsets_partition(true))?;
-        offsets.store(keys)
-    }
-
     /// Commits what polls have returned, if the program has asked for that.
     fn commit_automatically(&mut self) -> Result<()> {
         let Some((interval, group)) = self.options.auto_commit_every.zip(self.group.as_ref()) else { return Ok(()) };
@@ -578,7 +575,7 @@ impl Consumer {
         let keys = self.note_commits(wanted.iter().map(position).collect())?;
         // Also if it cannot be stored now: it counts, and the next commit stores it.
         wanted.into_iter().for_each(|index| self.partitions[index].committed = Some(self.partitions[index].position));
-        self.store_commits(keys)
+        self.options.broker.store_commits(keys)
     }
 
     /// The offset that the group has committed for a partition, by any member.
@@ -690,7 +687,8 @@ impl Consumer {
         // In a cluster, only its own partitions, and before it leaves. All others may belong to members on other brokers.
         let is_stored = |partition: &TopicPartition| !is_replicated || owned.binary_search(partition).is_ok();
         let partitions = group.offsets.partitions(&group.name).into_iter().filter(is_stored);
-        let stored = self.store_commits(partitions.map(|partition| (group.name.clone(), Some(partition))).collect());
+        let stored =
+            self.options.broker.store_commits(partitions.map(|partition| (group.name.clone(), Some(partition))).collect());
         self.sleeper.with_member(Members::leave);
         committed.and(stored.and_then(Receipt::wait))
     }

@@ -528,6 +528,7 @@ impl ConsumerOptions {
             sleeper,
             wakeup,
             next_auto_commit: Duration::ZERO,
+            has_unstored_start: false,
             #[cfg(feature = "cluster")]
             auto_commits: Vec::new(),
             alarm: Duration::ZERO,
