@@ -518,6 +518,18 @@ fn a_commit_ends_with_a_partition_that_was_closed_without_its_records() {
 }
 
 #[test]
+fn a_rule_does_not_overlook_a_topic_that_cannot_be_read() {
+    let world = World::new();
+    append(&world.topic("t", 1), 0, 5);
+    let world = World::on(world.disk.after_kill(), world.clock.clone());
+    let member = world.member("t").subscribe_matching(|_| true);
+    world.disk.inject(Fault::new(Operation::Read).forever());
+    assert_eq!(member.clone().build().unwrap_err().kind(), ErrorKind::Io);
+    world.disk.clear_faults();
+    assert_eq!(member.build().unwrap().poll(NOW).unwrap().len(), 5);
+}
+
+#[test]
 fn commits_go_on_after_a_failed_sync() {
     let world = World::new();
     let topic = world.topic("orders", 1);

@@ -280,6 +280,8 @@ impl ConsumerOptions {
 
     /// Like [`subscribe`](Self::subscribe), for all present and future topics whose names a rule accepts.
     ///
+    /// A topic whose settings are damaged is left out.
+    ///
     /// ```
     /// # use annals::{Broker, Record, TopicOptions};
     /// # use std::time::Duration;
@@ -583,13 +585,15 @@ debug!(ConsumerOptions, |options| group: options.group);
 impl Subscription {
     /// The topics that are wanted now.
     pub(super) fn topics(&self, broker: &Broker) -> Result<BTreeSet<Arc<str>>> {
+        // The group would take a topic that cannot be read now for a missing one, and not look again.
+        let check = |name: &str| unless(ErrorKind::NotFound, broker.topic(name)).map(drop);
         match self {
-            Self::Names(names) => {
-                // The group would take a topic that cannot be read now for a missing one, and not look again.
-                names.iter().try_for_each(|name| unless(ErrorKind::NotFound, broker.topic(name)).map(drop))?;
-                Ok(names.clone())
+            Self::Names(names) => names.iter().try_for_each(|name| check(name)).map(|()| names.clone()),
+            Self::Matching(rule) => {
+                let names = broker.topics()?.into_iter().filter(|name| rule(name));
+                // A damaged topic stays so, and must not stop all others.
+                names.map(|name| unless(ErrorKind::Corrupt, check(&name)).map(|_| name.into())).collect()
             }
-            Self::Matching(rule) => Ok(broker.topics()?.into_iter().filter(|topic| rule(topic)).map(Arc::from).collect()),
         }
     }
 }
