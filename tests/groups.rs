@@ -530,6 +530,17 @@ fn a_rule_does_not_overlook_a_topic_that_cannot_be_read() {
 }
 
 #[test]
+fn a_rule_finds_a_topic_that_is_created_while_it_is_first_asked() {
+    let world = World::new();
+    world.topic("old", 1);
+    let (mut member, broker) = (world.member("old").build().unwrap(), world.broker.clone());
+    member.poll(NOW).unwrap();
+    member.subscribe_matching(move |_| broker.ensure_topic("new", TopicOptions::new()).is_ok()).unwrap();
+    member.poll(NOW).unwrap();
+    assert_eq!(member.assignment().len(), 2);
+}
+
+#[test]
 fn commits_go_on_after_a_failed_sync() {
     let world = World::new();
     let topic = world.topic("orders", 1);

@@ -177,8 +177,9 @@ impl Members {
         let member = self.members.get_mut(&id).ok_or_else(replaced)?;
         let before = std::mem::replace(&mut member.profile.topics, topics.clone());
         let is_new = before != topics;
+        // Nobody has told it of topics that were created since it chose these.
+        member.has_news |= is_new || chooses_topics && !member.profile.chooses_topics;
         member.profile.chooses_topics = chooses_topics;
-        member.has_news |= is_new;
         self.is_outdated |= is_new;
         if is_new && chooses_topics && topics.is_superset(&before) {
             // Who had chosen the same most likely does so again. Otherwise partitions would move until all have polled.
