@@ -622,6 +622,9 @@ impl Broker {
     /// assert_eq!(orders.partition(0)?.log_end_offset(), 1);
     #[doc = example!(end)]
     pub fn maintain(&self) {
+        if self.check_process().is_err() {
+            return;
+        }
         for schedule in [self.timer(), self.upkeep()] {
             schedule.run_due();
             // Its thread may be about to sleep, and has not seen what this call has taken over.
@@ -645,9 +648,9 @@ impl Broker {
     /// flush has reported. In a cluster, `OutcomeUnknown` if the other brokers have not answered in time.
     pub fn close(&self) -> Result<()> {
         let inner = &*self.inner;
-        // In a forked child, nobody would release the locks.
-        if let Err(error) = self.check() {
-            return if inner.closed.get() > 0 { Ok(()) } else { Err(error) };
+        self.check_process()?;
+        if inner.closed.get() > 0 {
+            return Ok(());
         }
         let mut left = Ok(());
         if let Some(replication) = inner.shared.replication.get() {
@@ -847,6 +850,11 @@ impl Broker {
     pub(crate) fn check(&self) -> Result<()> {
         self.inner.shared.check()?;
         if self.inner.closed.get() == 0 { Ok(()) } else { Err(closed()) }
+    }
+
+    /// Fails in a forked child, where nobody would release the locks that other threads had.
+    pub(crate) fn check_process(&self) -> Result<()> {
+        self.inner.shared.check().or_else(|error| if self.inner.closed.get() > 0 { Ok(()) } else { Err(error) })
     }
 
     /// Whether another process may write, and this one never does.

@@ -11,8 +11,9 @@ use annals::{
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::path::Path;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 use support::process::{alone, exit_at_once, in_a_child_with};
 use support::{TempDir, size};
@@ -185,6 +186,47 @@ fn a_forked_child_cannot_follow_a_writer() {
             assert_eq!(in_a_child_with(is_refused, |mut is_refused| is_refused().into()).1, Some(1), "{name}");
         }
     });
+}
+
+/// A thread of the parent may hold any lock at the moment of the fork, and the work that is due belongs to the parent.
+#[test]
+fn a_forked_child_does_none_of_the_work_of_its_parent() {
+    alone("a_forked_child_does_none_of_the_work_of_its_parent", || {
+        let (place, clock) = (TempDir::new(), Clock::manual(Timestamp::from_millis(0)));
+        let broker = Broker::options().maintenance(Maintenance::Manual).clock(clock.clone()).open(&*place).unwrap();
+        broker.create_topic("t", TopicOptions::new()).unwrap();
+        let (events, called) = std::sync::mpsc::channel();
+        let member = broker.consumer().group("g").subscribe(["t"]).on_rebalance(move |_| _ = events.send(()));
+        let mut member = member.build().unwrap();
+        member.poll(Duration::ZERO).unwrap();
+        called.try_recv().unwrap();
+        let closes_quietly = |member: Consumer| (member.close().is_err() && called.try_recv().is_err()).into();
+        let (mut member, child) = in_a_child_with(member, closes_quietly);
+        assert_eq!(child, Some(1), "Consumer::close");
+
+        // The member is woken when its automatic commit is due.
+        let woken = Arc::new(Woken::default());
+        broker.topic("t").unwrap().partition(0).unwrap().append([Record::new("42")]).wait().unwrap();
+        member.close().unwrap();
+        member = broker.consumer().group("g").subscribe(["t"]).auto_commit_every(SECOND).build().unwrap();
+        member.poll(Duration::ZERO).unwrap();
+        assert!(member.poll_recv(&mut Context::from_waker(&woken.clone().into())).is_pending());
+        clock.advance(SECOND);
+        let wakes = || {
+            broker.maintain();
+            woken.0.load(Relaxed).into()
+        };
+        assert_eq!((in_a_child_with((), |()| wakes()).1, wakes()), (Some(0), 1), "Broker::maintain");
+    });
+}
+
+#[derive(Default)]
+struct Woken(AtomicBool);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Relaxed);
+    }
 }
 
 /// A service opens its log too early, and becomes a daemon: it forks, and the parent ends.

@@ -673,6 +673,7 @@ impl Consumer {
     /// # Errors
     /// As [`commit`](Self::commit). The consumer has left its group nevertheless.
     pub fn close(mut self) -> Result<()> {
+        self.options.broker.check_process()?;
         // What was lost since the last poll can neither be committed nor given up.
         let lost = self.follow_group(false);
         let lost = if self.options.auto_commit_every.is_some() { lost } else { Ok(()) };
