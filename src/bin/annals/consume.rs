@@ -26,7 +26,7 @@ const TOPIC_INTERVAL: Duration = Duration::from_secs(1);
   annals consume orders --from latest --follow
   annals consume orders --group billing --max 100
 
-Without --follow, the command ends at the last record that was on the disk when it began. Records of one partition are in order.
+Without --follow, the command ends at the latest where the log ended when it began. Records of one partition are in order.
 
 With --format json, each line is an object with topic, partition, offset, timestamp (RFC 3339, UTC), key, value and headers. A missing key
 or value is null. Bytes that are not UTF-8 are in key_base64 or value_base64 instead. A timestamp outside the years 0 to 9999 is in
