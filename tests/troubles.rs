@@ -160,9 +160,11 @@ fn a_forked_child_gets_an_error_from_each_call() {
 #[test]
 fn a_forked_child_cannot_follow_a_writer() {
     type Call = fn(&Broker, &Partition, &mut Consumer) -> Result<()>;
-    let calls: [(&str, Call); 9] = [
+    let calls: [(&str, Call); 11] = [
         ("Partition::read", |_, log, _| log.read(0).next().expect("there is a record").map(drop)),
         ("Reader::readable", |_, log, _| poll(log.read(1).readable())),
+        ("Partition::flush", |_, log, _| log.flush().wait()),
+        ("Consumer::seek", |_, _, consumer| consumer.seek(("t", 0), 0)),
         ("Partition::stats", |_, log, _| log.stats().map(drop)),
         ("Partition::maintain", |_, log, _| log.maintain()),
         ("Partition::close", |_, log, _| log.close()),

@@ -144,6 +144,9 @@ impl Consumer {
     }
 
     fn poll_with(&mut self, waker: &Waker) -> Option<Result<Records>> {
+        if let Err(error) = self.options.broker.check_process() {
+            return Some(Err(error));
+        }
         loop {
             // From here on, everything that this consumer waits for calls the waker.
             *self.sleeper.waker.lock() = Some(waker.clone());
@@ -385,6 +388,7 @@ impl Consumer {
     /// `NotFound` if the partition does not belong to this consumer. Otherwise as [`Topic::partition`](crate::Topic::partition) and
     /// [`Partition::offset_for_time`](crate::Partition::offset_for_time).
     pub fn seek(&mut self, partition: impl Into<TopicPartition>, start: impl Into<StartAt>) -> Result<()> {
+        self.options.broker.check_process()?;
         let index = self.find(&partition.into())?;
         self.partitions[index].seek(start.into())
     }

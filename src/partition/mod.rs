@@ -306,6 +306,9 @@ impl Partition {
     /// cluster, of any append since the last call.
     pub fn flush(&self) -> Receipt<()> {
         let inner = &*self.inner;
+        if let Err(error) = self.check_process() {
+            return Receipt::done(Err(error));
+        }
         let own = match inner.replica.get() {
             Some(replica) => replica.flush(inner.id.partition),
             None => Receipt::appended((), self.inner.clone(), self.all_appended()),

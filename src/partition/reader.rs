@@ -38,7 +38,9 @@ impl Partition {
         let inner = self.inner.clone();
         // A process that only reads may not have heard of earlier truncations.
         let _ = inner.refresh();
-        let (level, truncations) = (self.settings().read_level, self.truncations());
+        // In a forked child, nobody would release the locks. The reader then returns the error.
+        let known = self.check_process().map(|()| (self.settings().read_level, self.truncations()));
+        let (level, truncations) = known.unwrap_or((Durability::Durable, 0));
         let (position, until, purges, place) = (from, u64::MAX, None, Arc::default());
         Reader { inner, position, until, level, truncations, purges, place, has_failed: false }
     }
@@ -197,7 +199,7 @@ impl Reader {
     #[doc = example!(end)]
     pub fn seek(&mut self, position: u64) {
         let _ = self.inner.refresh();
-        let truncations = self.inner.cuts.read().count;
+        let truncations = self.inner.shared.check().map_or(0, |()| self.inner.cuts.read().count);
         (self.position, self.truncations, self.purges, self.has_failed) = (position, truncations, None, false);
         *self.place.lock() = None;
     }

@@ -419,6 +419,7 @@ impl<'f, S: State> Process<'f, S> {
     /// # Errors
     /// As [`poll`](Self::poll). Nothing is lost: the next process of this name goes on at an earlier checkpoint.
     pub fn close(self) -> Result<()> {
+        self.options.broker.check_process()?;
         let Some(Member { tasks, consumer }) = self.member else { return Ok(()) };
         // This sends the results. Leaving the group stores another checkpoint, which says that they are on the disk.
         tasks.lock().save()?;
