@@ -569,7 +569,11 @@ impl OpenBatch {
     #[inline]
     fn is_over(&self) -> bool {
         let is_idle = |state: &State| state.sent.is_none() && state.on_its_way.is_none() && state.error.is_none();
-        self.log.is_closed() && self.state.try_lock().is_some_and(|mut state| !self.note_cut(&mut state) && is_idle(&state))
+        if !self.log.is_closed() {
+            return false;
+        }
+        self.log.wait_for_close();
+        self.state.try_lock().is_some_and(|mut state| !self.note_cut(&mut state) && is_idle(&state))
     }
 
     /// Appends the record at once, or lets it wait for others until they have `batch_bytes` or the linger is over.

@@ -375,6 +375,12 @@ impl Partition {
         Some(error!(Conflict, "the log was truncated at offset {cut}, perhaps with records that were not flushed"))
     }
 
+    /// Waits until another thread has finished closing the partition. Only then is it known whether records are lost.
+    #[cold]
+    pub(crate) fn wait_for_close(&self) {
+        drop(self.inner.turn(self.inner.upkeep.lock()));
+    }
+
     /// Whether a truncation or a failed sync has taken some of these records away.
     pub(crate) fn has_lost(&self, records: &Appended) -> bool {
         self.inner.cuts.read().since(records.truncations).is_some_and(|cut| cut < records.next_offset)
