@@ -530,6 +530,20 @@ fn a_rule_does_not_overlook_a_topic_that_cannot_be_read() {
 }
 
 #[test]
+fn a_rule_leaves_out_a_topic_whose_settings_are_damaged_anywhere() {
+    let world = World::new();
+    world.topic("damaged", 1);
+    append(&world.topic("good", 1), 0, 5);
+    let (_, len) = world.disk.files().into_iter().find(|(name, _)| name.ends_with("damaged/topic")).unwrap();
+    for position in 0..len {
+        let disk = world.disk.after_kill();
+        disk.flip_bit("/damaged/topic", position, 1).unwrap();
+        let world = World::on(disk, world.clock.clone());
+        assert_eq!(world.member("t").subscribe_matching(|_| true).build().unwrap().poll(NOW).unwrap().len(), 5);
+    }
+}
+
+#[test]
 fn a_rule_finds_a_topic_that_is_created_while_it_is_first_asked() {
     let world = World::new();
     world.topic("old", 1);

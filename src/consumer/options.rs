@@ -280,7 +280,7 @@ impl ConsumerOptions {
 
     /// Like [`subscribe`](Self::subscribe), for all present and future topics whose names a rule accepts.
     ///
-    /// A topic whose settings are damaged is left out.
+    /// A topic is left out if its settings are damaged or of another version, or if this user may not read them.
     ///
     /// ```
     /// # use annals::{Broker, Record, TopicOptions};
@@ -591,8 +591,10 @@ impl Subscription {
             Self::Names(names) => names.iter().try_for_each(|name| check(name)).map(|()| names.clone()),
             Self::Matching(rule) => {
                 let names = broker.topics()?.into_iter().filter(|name| rule(name));
-                // A damaged topic stays so, and must not stop all others.
-                names.map(|name| unless(ErrorKind::Corrupt, check(&name)).map(|_| name.into())).collect()
+                // These errors do not pass, and must not stop all other topics.
+                let stays =
+                    |error: &Error| [ErrorKind::Corrupt, ErrorKind::Unsupported, ErrorKind::ReadOnly].contains(&error.kind());
+                names.map(|name| check(&name).err().filter(|error| !stays(error)).map_or(Ok(name.into()), Err)).collect()
             }
         }
     }
