@@ -480,13 +480,17 @@ fn a_full_disk_stops_only_the_commit() {
 /// Otherwise the group would begin at a later end after a restart.
 #[test]
 fn the_start_of_a_group_is_stored_when_there_is_space_again() {
-    for is_closed in [false, true] {
+    for (is_closed, is_replaced) in [(false, false), (true, false), (false, true)] {
         let world = World::new();
         let topic = world.topic("t", 1);
         append(&topic, 0, 5);
         world.disk.set_budget(world.disk.used_bytes());
         let mut member = world.member("t").start_at(StartAt::Latest).build().unwrap();
         assert!(member.poll(NOW).unwrap().is_empty());
+        if is_replaced {
+            member = world.member("t").start_at(StartAt::Latest).build().unwrap();
+            assert!(member.poll(NOW).unwrap().is_empty());
+        }
         world.disk.set_budget(u64::MAX);
         append(&topic, 0, 5);
         if is_closed {
@@ -494,7 +498,26 @@ fn the_start_of_a_group_is_stored_when_there_is_space_again() {
         } else {
             assert_eq!(member.poll(NOW).unwrap().len(), 5);
         }
-        assert_eq!(World::on(world.disk.after_power_cut(), world.clock.clone()).committed("t", 0), Some(5), "{is_closed}");
+        assert_eq!(
+            World::on(world.disk.after_power_cut(), world.clock.clone()).committed("t", 0),
+            Some(5),
+            "{is_closed} {is_replaced}"
+        );
+    }
+}
+
+#[test]
+fn the_start_of_a_group_is_stored_again_after_a_failed_sync() {
+    for seed in 0..10 {
+        let world = World::on(SimDisk::new(seed), Clock::manual(Timestamp::from_millis(0)));
+        append(&world.topic("t", 1), 0, 5);
+        let mut other = world.member("t").group("other").build().unwrap();
+        other.poll(NOW).unwrap();
+        other.commit().wait().unwrap();
+        world.disk.inject(Fault::new(Operation::Sync));
+        let mut member = world.member("t").start_at(StartAt::Latest).build().unwrap();
+        (0..2).for_each(|_| assert!(member.poll(NOW).unwrap().is_empty()));
+        assert_eq!(World::on(world.disk.after_power_cut(), world.clock.clone()).committed("t", 0), Some(5), "seed {seed}");
     }
 }
 

@@ -173,8 +173,8 @@ impl Consumer {
         }
         self.options.broker.check()?;
         if let Some(group) = self.group.as_ref().filter(|_| self.has_unstored_start) {
-            self.has_unstored_start =
-                self.options.broker.store_commits(group.offsets.unstored()).and_then(Receipt::wait).is_err();
+            let keys = group.offsets.partitions(&group.name).into_iter().map(|partition| (group.name.clone(), Some(partition)));
+            self.has_unstored_start = self.options.broker.store_commits(keys.collect()).and_then(Receipt::wait).is_err();
         }
         self.follow_group(true)?;
         if self.group.as_ref().is_some_and(|group| group.timer.clock.now() >= self.next_auto_commit) {
@@ -335,7 +335,10 @@ impl Consumer {
         }
         let committed = self.commit_where(|assigned| assigned.committed.is_none());
         if !self.options.broker.is_replicated() {
-            self.has_unstored_start |= committed.and_then(Receipt::wait).is_err() && !self.options.broker.is_read_only();
+            // An earlier member may have failed, too.
+            let is_behind = |group: &Arc<Group>| group.offsets.is_behind(&group.name);
+            let has_failed = committed.and_then(Receipt::wait).is_err() || self.group.as_ref().is_some_and(is_behind);
+            self.has_unstored_start |= has_failed && !self.options.broker.is_read_only();
         }
     }
 
