@@ -70,7 +70,7 @@ fn fails(mut tests: Command) -> bool {
 }
 
 /// Puts the bug into the copy and runs the tests. Returns what went wrong, if they did not find it.
-fn look_for(bug: &Bug<'_>, copy: &Path, target: &Path) -> Result<(), String> {
+fn look_for(bug: &Bug<'_>, is_easy: bool, copy: &Path, target: &Path) -> Result<(), String> {
     let file = copy.join(bug.file);
     let sound = fs::read_to_string(&file).map_err(|error| format!("{}: {error}", bug.file))?;
     fs::write(&file, bug.plant(&sound)?).unwrap();
@@ -83,6 +83,8 @@ fn look_for(bug: &Bug<'_>, copy: &Path, target: &Path) -> Result<(), String> {
         });
         command.arg("--target-dir").arg(target).args(arguments).current_dir(copy);
         command.env("ANNALS_PROOF", "ci").env_remove("ANNALS_SECONDS").env_remove("RUST_TEST_THREADS");
+        // Each bug changes a few lines. The first ten are found at once, so optimizing takes longer than it saves.
+        command.env("CARGO_INCREMENTAL", "1").env("CARGO_PROFILE_DEV_OPT_LEVEL", if is_easy { "0" } else { "1" });
         command
     };
     let built = cargo("1000", &["--no-run"]).output().unwrap();
@@ -115,6 +117,7 @@ fn each_planted_bug_is_found() {
     let word = std::env::var("ANNALS_BUG").unwrap_or_default();
     bugs.retain(|bug| bug.name.contains(&word));
     let count = size(3, 10, u64::MAX).min(bugs.len() as u64);
+    let is_easy = word.is_empty() && count <= 10;
     let program = std::env::current_exe().unwrap();
     let target = program.ancestors().nth(3).expect("TARGET/PROFILE/deps/PROGRAM");
     let copy = target.join("planted");
@@ -128,7 +131,7 @@ fn each_planted_bug_is_found() {
     fs::write(copy.join("Cargo.toml"), manifest).unwrap();
     let (started, mut missed, mut tried) = (Instant::now(), Vec::new(), 0);
     for bug in bugs[..count as usize].iter().take_while(|_| started.elapsed() < time_limit()) {
-        missed.extend(look_for(bug, &copy, target).err().map(|reason| format!("{}: {reason}", bug.name)));
+        missed.extend(look_for(bug, is_easy, &copy, target).err().map(|reason| format!("{}: {reason}", bug.name)));
         tried += 1;
     }
     assert!(missed.is_empty(), "{}", missed.join("\n\n"));
