@@ -158,6 +158,7 @@ impl<S: State> Tasks<S> {
         }
         for task in unsaved {
             task.log.to.log.flush().wait()?;
+            task.log.to.check()?;
             if task.has_results {
                 self.outputs.send(&task.log.to.log, task.log.last.clone(), &HashMap::new())?;
             }
@@ -628,6 +629,7 @@ impl Outputs {
     fn last_sent(&mut self, target: &str, from: u64, log: &TopicPartition) -> Result<Option<u64>> {
         // Without the partition, its records are gone, and so are those that it should have got.
         let Some(to) = unless(ErrorKind::NotFound, self.partition(target))? else { return Ok(Some(u64::MAX)) };
+        to.check()?;
         // A process that was killed may have appended them a moment ago.
         to.unsynced = Some(to.log.all_appended());
         let (mut last, own) = (None, format!("{log} "));
@@ -685,8 +687,17 @@ impl OutputPartition {
         Ok(())
     }
 
+    /// Fails if the last records are lost, for example because the log was reopened after a failed sync. Later ones would hide the gap.
+    fn check(&self) -> Result<()> {
+        if self.unsynced.is_some_and(|records| self.log.has_lost(&records)) {
+            bail!(Conflict, "{} has lost records of the process, which goes on at its last checkpoint", self.name);
+        }
+        Ok(())
+    }
+
     fn append(&mut self) -> Result<()> {
         if !self.batch.is_empty() {
+            self.check()?;
             self.unsynced = Some(self.log.store(&mut self.batch, None)?);
             self.log.wake_readers();
         }

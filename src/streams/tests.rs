@@ -226,6 +226,27 @@ fn the_group_says_where_a_new_process_begins() {
     assert_eq!(values(&output), ["b"]);
 }
 
+/// A truncation stands for a failed sync and `reopen`: both take records away that were not durable.
+#[test]
+fn results_that_are_lost_before_their_checkpoint_is_complete_are_made_again() {
+    let broker = broker();
+    let (input, output) = (topic(&broker, "in", 1), topic(&broker, "out", 1));
+    input.partition(0).unwrap().append([Record::new(&[b'x'; 40_000]); 3]).wait().unwrap();
+    let mut is_first = true;
+    let lose_and_echo = |_: &mut (), record: &RecordRef<'_>, output: &mut Output<'_>| {
+        if record.offset() == 2 && std::mem::take(&mut is_first) {
+            let name = broker.topics().unwrap().into_iter().find(|name| name != "in" && name != "out").unwrap();
+            let checkpoints = broker.topic(&name).unwrap().partition(0).unwrap();
+            assert_eq!((checkpoints.log_end_offset(), checkpoints.truncate(0).unwrap()), (1, 0));
+        }
+        echo(&mut (), record, output);
+    };
+    let mut process = broker.process("p").from(["in"]).build(lose_and_echo).unwrap();
+    assert_eq!(process.poll(Duration::ZERO).unwrap_err().kind(), ErrorKind::Conflict);
+    while process.poll(Duration::ZERO).unwrap() > 0 {}
+    assert_eq!(values(&output).len(), 3);
+}
+
 #[test]
 fn an_input_that_was_created_again_is_refused() {
     let broker = broker();
