@@ -70,7 +70,8 @@ impl<S: State> Tasks<S> {
                     let id = self.outputs.broker.topic(topic)?.id();
                     // The committed offset counts only before the first checkpoint. It expires, so the first checkpoint has to come soon.
                     task.is_changed |= *position > 0 && !task.inputs.contains_key(topic);
-                    let input = task.inputs.entry(topic.clone()).or_insert(Input { id, next: *position, time: None });
+                    let input =
+                        task.inputs.entry(topic.clone()).or_insert(Input { id, first: *position, next: *position, time: None });
                     if input.id != id {
                         bail!(
                             InvalidInput,
@@ -186,6 +187,8 @@ pub(super) struct Task<S> {
 struct Input {
     /// The id of the topic. A new topic with an old name has another one.
     id: u128,
+    /// The offset at which the process has begun.
+    first: u64,
     /// The offset of the next record.
     next: u64,
     /// The largest timestamp so far.
@@ -255,9 +258,9 @@ impl<S: State> Task<S> {
     /// Builds the states again from the records that `input` has of the last time before the checkpoint.
     fn replay(&mut self, input: &Topic, number: u32, steps: &mut Steps<'_, S>) -> Result<()> {
         let Some((memory, time)) = self.replay.take().zip(self.states.time) else { return Ok(()) };
-        let (log, end) = (input.partition(number)?, self.inputs[input.name()].next);
+        let (log, Input { first, next: end, .. }) = (input.partition(number)?, self.inputs[input.name()].clone());
         self.states.time = None;
-        if let Some(from) = log.offset_for_time(time - memory)?.filter(|from| *from < end) {
+        if let Some(from) = log.offset_for_time(time - memory)?.map(|from| from.max(first)).filter(|from| *from < end) {
             for records in log.read(from).until(end) {
                 // What the functions send now was sent before.
                 records?.iter().try_for_each(|record| self.states.handle(&record, steps, Target::Nowhere))?;
@@ -497,9 +500,12 @@ struct Positions {
 impl fmt::Display for Positions {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(if self.replays { "replay\n" } else { "" })?;
-        for (topic, Input { id, next, time }) in &self.inputs {
+        for (topic, Input { id, first, next, time }) in &self.inputs {
             let time = time.map_or_else(|| "-".to_owned(), |time| time.as_millis().to_string());
             writeln!(formatter, "input {topic} {id:032x} {next} {time}")?;
+            if self.replays && *first > 0 {
+                writeln!(formatter, "first {topic} {first}")?;
+            }
         }
         self.targets.iter().try_for_each(|(target, from)| writeln!(formatter, "output {target} {from}"))
     }
@@ -513,9 +519,10 @@ impl Positions {
                 ["replay"] => positions.replays = true,
                 ["input", topic, id, next, time] => {
                     let time = if time == "-" { None } else { Some(Timestamp::from_millis(time.parse().ok()?)) };
-                    let input = Input { id: u128::from_str_radix(id, 16).ok()?, next: next.parse().ok()?, time };
+                    let input = Input { id: u128::from_str_radix(id, 16).ok()?, first: 0, next: next.parse().ok()?, time };
                     positions.inputs.insert(topic.into(), input);
                 }
+                ["first", topic, first] => positions.inputs.get_mut(topic)?.first = first.parse().ok()?,
                 ["output", target, from] => drop(positions.targets.insert(target.into(), from.parse().ok()?)),
                 _ => return None,
             }

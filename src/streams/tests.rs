@@ -248,6 +248,25 @@ fn results_that_are_lost_before_their_checkpoint_is_complete_are_made_again() {
 }
 
 #[test]
+fn a_replay_begins_where_the_process_has_begun() {
+    let broker = broker();
+    let (input, output) = (topic(&broker, "in", 1).partition(0).unwrap(), topic(&broker, "out", 1));
+    input.append([Record::new("before")]).wait().unwrap();
+    broker.reset_group_offsets("p", [(("in", 0), 1)]).unwrap();
+    let count = |count: &mut u64, _: &RecordRef<'_>, output: &mut Output<'_>| {
+        *count += 1;
+        output.send("out", &Record::new(&count.to_string()));
+    };
+    for _ in 0..3 {
+        input.append([Record::new("x")]).wait().unwrap();
+        let mut process = broker.process("p").from(["in"]).replay(Duration::from_secs(3600)).build(count).unwrap();
+        while process.poll(Duration::ZERO).unwrap() > 0 {}
+        process.close().unwrap();
+    }
+    assert_eq!(values(&output), ["1", "2", "3"]);
+}
+
+#[test]
 fn an_input_that_was_created_again_is_refused() {
     let broker = broker();
     let input = topic(&broker, "in", 1);
