@@ -647,7 +647,8 @@ impl Outputs {
         for records in to.log.read(from).until(end) {
             for record in &records? {
                 let source = record.header(SOURCE).and_then(|source| std::str::from_utf8(source).ok());
-                last = source.and_then(|source| source.strip_prefix(&own)?.parse().ok()).or(last);
+                // The largest, because a consumer may have put an earlier result back, to try it again.
+                last = source.and_then(|source| source.strip_prefix(&own)?.parse().ok()).max(last);
             }
         }
         Ok(last)

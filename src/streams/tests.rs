@@ -267,6 +267,21 @@ fn a_replay_begins_where_the_process_has_begun() {
 }
 
 #[test]
+fn a_result_that_is_put_back_into_its_topic_repeats_no_other() {
+    let broker = broker();
+    let (input, output) = (topic(&broker, "in", 1), topic(&broker, "out", 1));
+    input.partition(0).unwrap().append(["a", "b"].map(Record::new)).wait().unwrap();
+    let start = || broker.process("p").from(["in"]).checkpoint_every(Duration::ZERO).build(echo).unwrap();
+    assert_eq!(start().poll(Duration::ZERO).unwrap(), 2);
+    let log = output.partition(0).unwrap();
+    let results = log.read(0).next().unwrap().unwrap();
+    let headers: Vec<_> = results.first().unwrap().headers().collect();
+    log.append([Record::new("a again").headers(&headers)]).wait().unwrap();
+    assert_eq!(start().poll(Duration::ZERO).unwrap(), 0);
+    assert_eq!(values(&output), ["a", "b", "a again"]);
+}
+
+#[test]
 fn an_input_that_was_created_again_is_refused() {
     let broker = broker();
     let input = topic(&broker, "in", 1);
