@@ -109,6 +109,8 @@ impl<S: State> Tasks<S> {
             } else if self.inputs.len() > 1 {
                 partitions.insert(place.partition);
                 task.states.time_max = task.time_of_others(&self.inputs, place)?;
+            } else {
+                task.states.time_max = Timestamp::from_millis(i64::MAX);
             }
             task.replay(&self.inputs[0], place.partition, steps)?;
             let input = task.inputs.get_mut(&place.topic).expect("a task knows its inputs");

@@ -282,6 +282,20 @@ fn a_result_that_is_put_back_into_its_topic_repeats_no_other() {
 }
 
 #[test]
+fn time_goes_on_if_its_function_is_added_after_a_poll() {
+    let broker = BrokerOptions::new().clock(crate::Clock::manual(at(0))).open_in_memory().unwrap();
+    let (input, output) = (topic(&broker, "in", 1).partition(0).unwrap(), topic(&broker, "out", 1));
+    let mut process = broker.process("p").from(["in"]).build(|count: &mut u64, _, _| *count += 1).unwrap();
+    input.append([Record::new("a").timestamp(at(0))]).wait().unwrap();
+    process.poll(Duration::ZERO).unwrap();
+    process = process.on_time(Duration::from_secs(1), |_, _, _, output| output.send("out", &Record::new("window")));
+    input.append([Record::new("b").timestamp(at(1000))]).wait().unwrap();
+    process.poll(Duration::ZERO).unwrap();
+    process.close().unwrap();
+    assert_eq!(values(&output), ["window"]);
+}
+
+#[test]
 fn an_input_that_was_created_again_is_refused() {
     let broker = broker();
     let input = topic(&broker, "in", 1);
