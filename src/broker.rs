@@ -37,6 +37,7 @@ use std::collections::BTreeMap;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 const OFFSETS_SEGMENT_BYTES_MAX: u64 = 256 << 10;
@@ -265,6 +266,7 @@ impl BrokerOptions {
             shared,
             topics: Mutex::default(),
             released: Condvar::new(),
+            has_unsure_topic: AtomicBool::new(false),
             closed: Watermark::default(),
         };
         let broker = Broker { inner: Arc::new(inner) };
@@ -328,6 +330,8 @@ struct Inner {
     topics: Mutex<Topics>,
     /// Notified when a name is no longer reserved.
     released: Condvar,
+    /// The creation of a topic has failed. It may be there nevertheless, with a name that a power cut can take back.
+    has_unsure_topic: AtomicBool,
     groups: Groups,
     /// 1 when the broker is closed. Changed under the lock of `topics`.
     closed: Watermark,
@@ -452,9 +456,11 @@ impl Broker {
         if self.is_replicated() {
             return self.create_on_all(name, id, options);
         }
-        let topic = self.create_here(name, id, options, Self::TOPICS_MAX)?;
-        self.update_groups();
-        Ok(topic)
+        let topic = self.create_here(name, id, options, Self::TOPICS_MAX);
+        if topic.is_ok() || self.inner.has_unsure_topic.load(Relaxed) {
+            self.update_groups();
+        }
+        topic
     }
 
     /// Returns the topic, and creates it if there is none.
@@ -718,6 +724,9 @@ impl Broker {
             topics.remove(name);
         }
         let topic = unless(ErrorKind::NotFound, Topic::open(&*self.inner.directory, name, &self.inner.shared))?;
+        if topic.is_some() && self.inner.has_unsure_topic.load(Relaxed) {
+            self.inner.shared.with_files(|| self.inner.directory.sync())?;
+        }
         Ok(topic.and_then(|topic| topics.entry(name.to_owned()).or_insert(Some(topic)).clone()))
     }
 
@@ -736,7 +745,8 @@ impl Broker {
         if names.len() >= topics_max {
             return Err(too_many_topics());
         }
-        let topic = Topic::create(&*self.inner.directory, name, id, options, &self.inner.shared)?;
+        let topic = Topic::create(&*self.inner.directory, name, id, options, &self.inner.shared);
+        let topic = topic.inspect_err(|_| self.inner.has_unsure_topic.store(true, Relaxed))?;
         self.inner.topics.lock().insert(name.to_owned(), Some(topic.clone()));
         Ok(topic)
     }

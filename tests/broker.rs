@@ -852,6 +852,25 @@ fn a_partition_that_was_closed_can_be_opened_again() {
     assert_eq!(producer.send(&topic, Record::new("c")).unwrap().wait().unwrap().offset(), 2);
 }
 
+/// The name of the new topic can neither be synced nor taken back.
+#[test]
+fn a_topic_that_is_left_after_an_outage_survives_a_power_cut() {
+    for seed in 0..20 {
+        let disk = SimDisk::new(seed);
+        let broker = open(&disk).unwrap();
+        let mut member = broker.consumer().group("g").subscribe(["t"]).build().unwrap();
+        disk.inject(Fault::new(Operation::SyncDirectory).after(1).forever());
+        disk.inject(Fault::new(Operation::Rename).after(2).forever());
+        assert_eq!(kind(broker.create_topic("t", TopicOptions::new())), ErrorKind::Io);
+        disk.clear_faults();
+        let topic = broker.ensure_topic("t", TopicOptions::new()).unwrap();
+        topic.partition(0).unwrap().append([Record::new("a")]).wait().unwrap();
+        let restarted = open(&disk.after_power_cut()).unwrap();
+        assert_eq!(values(&restarted.topic("t").unwrap().partition(0).unwrap()), ["a"], "seed {seed}");
+        assert_eq!(member.poll(Duration::ZERO).unwrap().len(), 1);
+    }
+}
+
 /// It has the same id.
 #[test]
 fn a_copy_of_a_topic_is_another_topic() {
