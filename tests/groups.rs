@@ -578,6 +578,17 @@ fn a_rule_finds_a_topic_that_is_created_while_it_is_first_asked() {
 }
 
 #[test]
+fn a_reset_to_the_end_is_committed_at_once() {
+    let world = World::new();
+    let topic = world.topic("t", 1);
+    append(&topic, 0, 10);
+    world.broker.reset_group_offsets("g", [(("t", 0), 0)]).unwrap();
+    topic.partition(0).unwrap().delete_records(4).unwrap();
+    assert!(world.member("t").reset_below_start(Reset::Latest).build().unwrap().poll(NOW).unwrap().is_empty());
+    assert_eq!(world.committed("t", 0), Some(10));
+}
+
+#[test]
 fn commits_go_on_after_a_failed_sync() {
     let world = World::new();
     let topic = world.topic("orders", 1);

@@ -227,6 +227,8 @@ impl Consumer {
                     let is_deleted = error.kind() == ErrorKind::Closed;
                     return Err(if is_deleted { Error::new(ErrorKind::NotFound, error.to_string()) } else { error });
                 }
+                // It was reset, and there may be no next poll.
+                Ok(None) if assigned.owner.is_some() && assigned.committed.is_none() => self.commit_start(),
                 Ok(None) => {}
                 Ok(Some(more)) => {
                     let bytes = more.bytes_len();
