@@ -516,6 +516,10 @@ fn the_start_of_a_group_is_stored_again_after_a_failed_sync() {
         other.commit().wait().unwrap();
         world.disk.inject(Fault::new(Operation::Sync));
         let mut member = world.member("t").start_at(StartAt::Latest).build().unwrap();
+        assert!(member.poll(NOW).unwrap().is_empty());
+        if seed % 2 == 1 {
+            member = world.member("t").start_at(StartAt::Latest).build().unwrap();
+        }
         (0..2).for_each(|_| assert!(member.poll(NOW).unwrap().is_empty()));
         assert_eq!(World::on(world.disk.after_power_cut(), world.clock.clone()).committed("t", 0), Some(5), "seed {seed}");
     }
