@@ -312,12 +312,14 @@ impl Copy {
 
     /// Brings everything to the disk. From then on, the copy can be opened.
     fn finish(self, log_start: u64) -> Result<()> {
+        // As after a truncation, `last_cut` says that all of it was on the disk.
+        let end = self.segment.as_ref().map_or(0, |last| last.next_offset());
         if let Some(last) = self.segment {
             last.sync(&*self.directory)?;
             last.seal()?;
         }
         let mut state = StateFile::read(self.directory.clone())?;
-        state.commit(&*state.open()?, |state| state.log_start = log_start)?;
+        state.commit(&*state.open()?, |state| (state.log_start, state.last_cut) = (log_start, end))?;
         self.directory.remove(&UNFINISHED.to_string())?;
         self.directory.sync()
     }
@@ -369,6 +371,17 @@ mod tests {
         assert_eq!(options().open_with(disk.root(), None)?.verify()?.len(), 2);
         let lost = repair(disk.root(), SimDisk::new(2).root())?;
         assert_eq!((lost.len(), &lost[0]), (1, &(first_lost..300)));
+        Ok(())
+    }
+
+    #[test]
+    fn damage_at_the_end_of_a_copy_is_found() -> Result<()> {
+        let copy = SimDisk::new(2);
+        repair(log().0.after_kill().root(), copy.root())?;
+        let (last, len) = copy.files().pop().expect("there are files");
+        copy.root().open(last.trim_start_matches('/'))?.truncate(len / 2)?;
+        assert_eq!(options().open_in(copy.root()).unwrap_err().kind(), ErrorKind::Corrupt);
+        assert_eq!(options().open_with(copy.root(), None)?.verify()?.len(), 1);
         Ok(())
     }
 
