@@ -326,6 +326,18 @@ fn verify_lists_all_damage() {
     run(&data, &format!("repair __consumer_offsets --to {}", dir.join("offsets").display())).ok();
 }
 
+#[test]
+fn repair_follows_no_link() {
+    let (dir, data) = with_topic("orders");
+    run(&data, "consume orders --group g --from latest").ok();
+    let settings = data.join("__consumer_offsets/topic");
+    fs::write(dir.join("secret"), "secret").unwrap();
+    fs::remove_file(&settings).unwrap();
+    std::os::unix::fs::symlink(dir.join("secret"), settings).unwrap();
+    assert_ne!(run(&data, &format!("repair __consumer_offsets --to {}", dir.join("copy").display())).code, Some(0));
+    assert!(!dir.join("copy/topic").exists());
+}
+
 /// The offsets of the good records stay, and the group goes on where it has stopped.
 #[test]
 fn a_damaged_topic_is_repaired() {

@@ -194,9 +194,11 @@ pub fn repair(options: &RepairOptions, data: &DataDirectory, out: &mut Output) -
         repair_partition(&from, &to.join(number.to_string()), (&**name, number).into(), out)?;
     }
     // Last, because this file makes the directory a topic.
-    let settings = std::fs::read(from.join("topic")).map_err(annals::Error::from)?;
+    // Not by its path: root must follow no link that the owner has put there.
+    let mut settings = [0; 4096];
+    let len = RealDirectory::open(&data)?.open_directory(name)?.open_read_only("topic")?.read_at(&mut settings, 0)?;
     let file = directory.create("topic")?;
-    file.write_at(&settings, 0)?;
+    file.write_at(&settings[..len], 0)?;
     file.sync()?;
     Ok(directory.sync()?)
 }
