@@ -323,6 +323,7 @@ fn verify_lists_all_damage() {
     }
     let printed = run(&data, &format!("repair orders --to {}", dir.join("copy").display())).ok();
     assert!(printed.contains("orders-0: its directory is missing") && printed.contains("orders-2: copied"), "{printed}");
+    assert!(printed.contains("`annals group reset GROUP orders --partition 0 --to earliest`"), "{printed}");
     run(&data, &format!("repair __consumer_offsets --to {}", dir.join("offsets").display())).ok();
 }
 

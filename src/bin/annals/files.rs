@@ -189,6 +189,8 @@ pub fn repair(options: &RepairOptions, data: &DataDirectory, out: &mut Output) -
         if !from.join(number.to_string()).exists() {
             create_copy(&from, &to.join(number.to_string()))?;
             writeln!(out, "{name}-{number}: its directory is missing, and all its records are lost")?;
+            let reset = format!("annals group reset GROUP {name} --partition {number} --to earliest");
+            writeln!(out, "{name}-{number}: its offsets begin at 0 again, so each group skips records until you run `{reset}`")?;
             continue;
         }
         repair_partition(&from, &to.join(number.to_string()), (&**name, number).into(), out)?;
