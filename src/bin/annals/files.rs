@@ -168,6 +168,13 @@ fn show_damage(out: &mut Output, partition: &str, found: annals::Result<Vec<Dama
 }
 
 pub fn repair(options: &RepairOptions, data: &DataDirectory, out: &mut Output) -> Outcome {
+    // Printed at the end, because a closed pipe ends a command without an error.
+    let mut report = Vec::new();
+    let copied = copy(options, data, &mut report);
+    copied.and(out.write_all(&report).map_err(Failure::from))
+}
+
+fn copy(options: &RepairOptions, data: &DataDirectory, out: &mut Vec<u8>) -> Outcome {
     // Nobody may append what the copy would not have. If nobody can write there, no lock is needed.
     let broker = data.open().or_else(|failure| if failure.is(READ_ONLY) { data.read() } else { Err(failure) })?;
     let (name, data, to) = (&options.topic, real_path(data.path()?)?, real_path(&options.to)?);
@@ -216,7 +223,7 @@ fn real_path(path: &Path) -> annals::Result<PathBuf> {
     }
 }
 
-fn repair_partition(topic: &Path, to: &Path, partition: TopicPartition, out: &mut Output) -> Outcome {
+fn repair_partition(topic: &Path, to: &Path, partition: TopicPartition, out: &mut Vec<u8>) -> Outcome {
     let from = topic.join(partition.partition.to_string());
     create_copy(&from, to)?;
     let lost = Partition::repair(&from, to)?;
