@@ -339,6 +339,18 @@ fn repair_follows_no_link() {
     assert!(!dir.join("copy/topic").exists());
 }
 
+#[test]
+fn a_partition_that_only_looks_empty_is_damage() {
+    let (_dir, data) = with_topic("orders --segment-bytes-max 4KiB --batch-bytes-max 2KiB");
+    feed(&data, "produce orders --batch 1", "a line\n".repeat(200)).ok();
+    for file in fs::read_dir(data.join("orders/0")).unwrap().map(|entry| entry.unwrap().path()) {
+        if file.extension().is_none() {
+            fs::remove_file(file).unwrap();
+        }
+    }
+    assert_eq!(run(&data, "consume orders").code, Some(3));
+}
+
 /// The offsets of the good records stay, and the group goes on where it has stopped.
 #[test]
 fn a_damaged_topic_is_repaired() {
