@@ -127,7 +127,12 @@ fn dump_segment(file: Arc<dyn File>, name: Name, detail: Detail, show: &mut dyn 
     let end = if is_sealed { segment.end() } else { segment.file_len()? };
     let (mut frames, mut position) = (Frames::new(HEADER_LEN), HEADER_LEN);
     while position < end {
-        let frame = frames.find(&segment, end)?;
+        let mut frame = frames.find(&segment, end)?;
+        if !is_sealed && frame.is_some() && frames.batch_position() > position {
+            // A writer may have filled the gap since it was read.
+            frames = Frames::new(position);
+            frame = frames.find(&segment, end)?;
+        }
         let found_at = frame.map_or(end, |_| frames.batch_position());
         if found_at > position {
             show(no_batch(&segment, position..found_at, is_sealed || frame.is_some())?);
