@@ -351,6 +351,15 @@ fn a_partition_that_only_looks_empty_is_damage() {
     assert_eq!(run(&data, "consume orders").code, Some(3));
 }
 
+#[test]
+fn numbers_that_are_too_large_are_refused() {
+    let (_dir, data) = with_topic("orders");
+    for command in ["verify orders", "consume orders", "group reset g orders --to earliest"] {
+        assert_eq!(run(&data, &format!("{command} --partition 4294967295")).code, Some(2), "{command}");
+    }
+    assert_eq!(run(&data, "bench --record-bytes 1MiB --records 100").code, Some(2));
+}
+
 /// The offsets of the good records stay, and the group goes on where it has stopped.
 #[test]
 fn a_damaged_topic_is_repaired() {

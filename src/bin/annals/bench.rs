@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 /// How many appends may wait for the disk at the same time.
 const IN_FLIGHT_MAX: usize = 64;
+/// The largest batch that a topic can take.
+const BATCH_BYTES_MAX: u32 = 64 << 20;
 /// How many single appends are timed.
 const SINGLE_MAX: u64 = 1_000;
 
@@ -47,13 +49,17 @@ impl Drop for Scratch {
 }
 
 pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome {
+    if u64::from(options.record_bytes) * options.batch.min(options.records) > BATCH_BYTES_MAX.into() {
+        let message = "a batch has at most 64 MiB: make --record-bytes or --batch smaller";
+        <super::Arguments as clap::CommandFactory>::command().error(clap::error::ErrorKind::ValueValidation, message).exit();
+    }
     // No topic can have this name.
     let scratch = Scratch(data.path()?.join(format!("~bench-{}", std::process::id())));
     let broker = DataDirectory { path: Some(scratch.0.clone()), ..*data }.create()?;
     let value = vec![b'x'; options.record_bytes as usize];
     let (count, size) = (show_count(options.records), show_bytes(options.record_bytes.into()));
     writeln!(out, "{count} records of {size}, {} to a batch", options.batch)?;
-    let create = |name| broker.create_topic(name, TopicOptions::new().batch_bytes_max(64 << 20))?.partition(0);
+    let create = |name| broker.create_topic(name, TopicOptions::new().batch_bytes_max(BATCH_BYTES_MAX))?.partition(0);
 
     let mut report = |what: &str, seconds| writeln!(out, "{what}:\t{}", options.rate(seconds)).and_then(|()| out.flush());
     report("append, written", options.append(&create("written")?, Durability::Written, &value)?)?;

@@ -2,7 +2,7 @@
 
 use super::failure::{Failure, Failures, NO_PARTITION, OFFSET_OF_MANY, Outcome, TOPIC_GONE, missing};
 use super::output::{Format, Output, Progress};
-use super::values::parse_start;
+use super::values::{parse_start, partition_number};
 use super::{CENTURY, DataDirectory};
 use annals::{Broker, Consumer, ErrorKind, Maintenance, Partition, Reader, Receipt, Records, StartAt, Topic, TopicPartition};
 use clap::error::ErrorKind as UsageError;
@@ -47,7 +47,7 @@ pub struct Options {
     group: Option<String>,
 
     /// Read only this partition.
-    #[arg(long, value_name = "P")]
+    #[arg(long, value_name = "P", value_parser = partition_number())]
     partition: Option<u32>,
 
     /// Stop after so many records.
@@ -74,7 +74,7 @@ pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome
     }
     let broker = if options.group.is_some() { data.open()? } else { data.read()? };
     let topic = broker.topic(&options.topic)?;
-    let partitions = options.partition.map_or(0..topic.partition_count(), |partition| partition..partition.saturating_add(1));
+    let partitions = options.partition.map_or(0..topic.partition_count(), |partition| partition..partition + 1);
     check_start(options.from, &topic, partitions.len())?;
     if options.group.is_none() {
         recover(&topic, data);

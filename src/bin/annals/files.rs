@@ -5,7 +5,7 @@ use super::failure::{
     Advice, BAD_PLACE, DAMAGE, DAMAGE_FOUND, Failure, NO_DATA, NO_FILE, NO_PARTITION, NOT_OUR_FILE, Outcome, READ_ONLY, missing,
 };
 use super::output::{Output, Progress};
-use super::values::count_of;
+use super::values::{count_of, partition_number};
 use annals::disk::{Directory, RealDirectory};
 use annals::dump::{self, Detail};
 use annals::{Damage, ErrorKind, Partition, TopicPartition};
@@ -46,7 +46,7 @@ pub struct VerifyOptions {
     topic: Option<String>,
 
     /// Verify only this partition of the topic.
-    #[arg(long, value_name = "N", requires = "topic")]
+    #[arg(long, value_name = "N", requires = "topic", value_parser = partition_number())]
     partition: Option<u32>,
 }
 
@@ -64,7 +64,7 @@ pub struct RepairOptions {
     topic: String,
 
     /// Copy only this partition.
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = partition_number())]
     partition: Option<u32>,
 
     /// The new directory for the copy.

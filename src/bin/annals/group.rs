@@ -4,7 +4,7 @@ use super::DataDirectory;
 use super::consume::check_start;
 use super::failure::{NO_GROUP, NO_PARTITION, Outcome, missing};
 use super::output::{Output, print_table};
-use super::values::parse_start;
+use super::values::{parse_start, partition_number};
 use annals::{StartAt, TopicPartition};
 use clap::Subcommand;
 use std::io::Write;
@@ -40,7 +40,7 @@ Creates the group if it does not exist. Prints the new offset of each partition.
         #[arg(long, value_name = "WHERE", value_parser = parse_start)]
         to: StartAt,
         /// Set only this partition.
-        #[arg(long, value_name = "P")]
+        #[arg(long, value_name = "P", value_parser = partition_number())]
         partition: Option<u32>,
     },
     /// Delete a group without members, and its committed offsets.
@@ -72,7 +72,7 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
         Command::Reset { group, topic, to, partition } => {
             let broker = data.open()?;
             let topic = broker.topic(topic)?;
-            let numbers = partition.map_or(0..topic.partition_count(), |number| number..number.saturating_add(1));
+            let numbers = partition.map_or(0..topic.partition_count(), |number| number..number + 1);
             check_start(*to, &topic, numbers.len())?;
             let partitions: Vec<_> = numbers.map(|number| TopicPartition::from((&topic, number))).collect();
             let offsets = partitions.iter().map(|partition| (partition.clone(), *to));

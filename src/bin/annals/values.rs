@@ -5,6 +5,11 @@ use clap::ValueEnum;
 use jiff::{Span, SpanRelativeTo};
 use std::time::Duration;
 
+/// The number of a partition. There is always a next one, with which a range can end.
+pub fn partition_number() -> clap::builder::RangedI64ValueParser<u32> {
+    clap::value_parser!(u32).range(..i64::from(u32::MAX))
+}
+
 /// How durable a record is.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Level {
