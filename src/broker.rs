@@ -571,7 +571,8 @@ impl Broker {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `ReadOnly` if the broker cannot write. Otherwise as for [`Broker::topic`]. After `Io`, the topic may still exist.
+    /// `ReadOnly` if the broker cannot write. Otherwise as for [`Broker::topic`]. After `Io`, the topic may still exist. Its records
+    /// that were not durable may be lost then, and no flush says so.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         refuse_own(name)?;
         if self.is_replicated() {

@@ -616,6 +616,7 @@ impl Partition {
     ///
     /// All handles fail from then on, and the directory can be opened again. In a topic, [`Topic::partition`](crate::Topic::partition) and
     /// producers open it again. Consumers do not: they get `NotFound`, and make no more automatic commits for it. So close them first.
+    /// Flush producers first as well: a record that still lingers fails, and only its receipt or a flush says so.
     ///
     #[doc = example!(log)]
     /// log.close()?;

@@ -409,6 +409,8 @@ impl<'f, S: State> Process<'f, S> {
 
     /// Stores a last checkpoint, sends the results, and leaves the group.
     ///
+    /// If the last poll has failed, this does nothing. The next process of this name sends what is left.
+    ///
     #[doc = example!(process)]
     /// let mut process = broker.process("count").from(["orders"]).build(count)?;
     /// process.poll(Duration::ZERO)?;
