@@ -747,7 +747,11 @@ impl Broker {
             return Err(too_many_topics());
         }
         let topic = Topic::create(&*self.inner.directory, name, id, options, &self.inner.shared);
-        let topic = topic.inspect_err(|_| self.inner.has_unsure_topic.store(true, Relaxed))?;
+        let is_gone = || self.inner.directory.open_directory(name).is_err_and(|error| error.kind() == ErrorKind::NotFound);
+        if topic.as_ref().is_err_and(|error| error.kind() != ErrorKind::InvalidInput && !is_gone()) {
+            self.inner.has_unsure_topic.store(true, Relaxed);
+        }
+        let topic = topic?;
         self.inner.topics.lock().insert(name.to_owned(), Some(topic.clone()));
         Ok(topic)
     }
