@@ -240,7 +240,10 @@ impl<S: State> Task<S> {
         partition.truncate(last.end)?;
         let mut sent = HashMap::new();
         for (target, from) in &positions.targets {
-            sent.insert(target.clone(), outputs.last_sent(target, *from, &TopicPartition::from((checkpoints, number)))?);
+            sent.insert(
+                target.clone(),
+                outputs.last_sent(target, *from, &TopicPartition::from((checkpoints, number)), last.end)?,
+            );
         }
         if !sent.is_empty() {
             outputs.send(partition, last.clone(), &sent)?;
@@ -635,7 +638,7 @@ impl Outputs {
     }
 
     /// The offset of the last result in `log` that was sent to a partition. Nothing before `from` is looked at.
-    fn last_sent(&mut self, target: &str, from: u64, log: &TopicPartition) -> Result<Option<u64>> {
+    fn last_sent(&mut self, target: &str, from: u64, log: &TopicPartition, log_end: u64) -> Result<Option<u64>> {
         // Without the partition, its records are gone, and so are those that it should have got.
         let Some(to) = unless(ErrorKind::NotFound, self.partition(target))? else { return Ok(Some(u64::MAX)) };
         to.check()?;
@@ -649,8 +652,10 @@ impl Outputs {
         for records in to.log.read(from).until(end) {
             for record in &records? {
                 let source = record.header(SOURCE).and_then(|source| std::str::from_utf8(source).ok());
-                // The largest, because a consumer may have put an earlier result back, to try it again.
-                last = source.and_then(|source| source.strip_prefix(&own)?.parse().ok()).max(last);
+                let sent = source.and_then(|source| source.strip_prefix(&own)?.parse().ok());
+                // The largest, because a consumer may have put an earlier result back, to try it again. One behind the end
+                // is from a deleted log of this name.
+                last = sent.filter(|sent| *sent < log_end).max(last);
             }
         }
         Ok(last)
