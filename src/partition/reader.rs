@@ -326,9 +326,11 @@ impl Reader {
         // Read first, so that a purge that comes now is noticed.
         let purges_now = inner.purges.load(Ordering::Acquire);
         let segment = inner.segment_of(offset)?;
-        if segment.purge > inner.purges.load(Ordering::Acquire) {
-            // Another process has put this file in place since this one has looked at the state.
-            bail!(NotFound, "the file was replaced");
+        let (purge, known) = (segment.purge, inner.purges.load(Ordering::Acquire));
+        if purge > known {
+            // Or another process has put this file in place since this one has looked at the state. Then the caller looks again.
+            let message = format!("the file has seen {purge} purges of tombstones, and the file state knows only {known}");
+            return Err(segment.damage(0, offset, message).into());
         }
         if self.purges.is_some_and(|purges| segment.purge > purges) && offset < inner.purged_to.load(Ordering::Acquire) {
             let message = format!("offset {offset}: this reader has missed tombstones, which were removed");

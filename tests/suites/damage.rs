@@ -191,3 +191,19 @@ fn a_gap_is_noticed() {
         }
     }
 }
+
+/// The file `state` is from before a compaction, and a segment is from after it. A fuzzer has found this.
+#[test]
+fn a_segment_that_is_newer_than_the_state_is_damage() {
+    let disk = SimDisk::new(1);
+    let open = |disk: &SimDisk| Partition::options().maintenance(Maintenance::Manual).open_in(disk.root()).unwrap();
+    open(&disk).append([Record::new("42")]).wait().unwrap();
+    let disk = disk.after_kill();
+    let (file, mut header) = (disk.root().open("tail-1").unwrap(), [0; 44]);
+    file.read_at(&mut header, 0).unwrap();
+    // The count of purges.
+    header[40] = 1;
+    file.write_at(&[&header[..], &crc32fast::hash(&header).to_le_bytes()].concat(), 0).unwrap();
+    let error = open(&disk).read(0).next().unwrap().unwrap_err();
+    assert!(error.kind() == ErrorKind::Corrupt && error.to_string().contains("tail-1"), "{error}");
+}
