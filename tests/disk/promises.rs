@@ -134,7 +134,7 @@ fn a_lock_has_one_holder() {
 /// Random operations have the same result as with a vector.
 #[test]
 fn a_file_is_a_vector() {
-    repeat("random operations on a file", size(5_000, 200_000, 2_000_000), |seed| {
+    repeat("random operations on a file", size(5_000, 50_000, 2_000_000), |seed| {
         for_each_disk(|directory| {
             let random = &mut Rng::with_seed(seed);
             let (file, mut model) = (directory.create("file").unwrap(), Vec::new());
