@@ -185,6 +185,10 @@ fn standard_input_and_output_fail() {
         let child = on(&data, args).stdout(full).stderr(Stdio::piped()).spawn().unwrap();
         refused("output", child.wait_with_output().unwrap().into());
     }
+    fs::write(dir.join("output"), "").unwrap();
+    let read_only = File::open(dir.join("output")).unwrap();
+    refused("output", on(&data, "consume orders --group g").stdout(read_only).output().unwrap().into());
+    assert_eq!(run(&data, "consume orders --group g").ok(), run(&data, "consume orders").ok());
 }
 
 #[test]

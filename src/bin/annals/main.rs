@@ -20,6 +20,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use failure::{Failure, NO_DATA, NO_DIRECTORY, OF_CLUSTER, Outcome, SINGLE_PARTITION, missing};
 use output::Output;
 use std::io::{self, Write};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -78,7 +79,10 @@ enum Command {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let mut out = Output::with_capacity(OUTPUT_BYTES, io::stdout().lock());
+    let mut out = match io::stdout().as_fd().try_clone_to_owned() {
+        Ok(file) => Output::with_capacity(OUTPUT_BYTES, file.into()),
+        Err(error) => return Failure::from(error).report(),
+    };
     let result = run(&arguments, &mut out);
     // Flushed after a failure as well: what was printed before it is true.
     match result.and(out.flush().map_err(Failure::from)) {

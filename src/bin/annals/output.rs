@@ -5,12 +5,15 @@ use annals::RecordRef;
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use clap::ValueEnum;
-use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
+use std::fs::File;
+use std::io::{self, BufWriter, IsTerminal, Write};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 /// Standard output with a buffer. `main` flushes it at the end.
-pub type Output = BufWriter<StdoutLock<'static>>;
+///
+/// It is a file, because `Stdout` reports no error if it is not open for writing.
+pub type Output = BufWriter<File>;
 
 /// How a record is printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
