@@ -258,6 +258,13 @@ fn another_version_has_written_the_data() {
     for args in ["topic list", "topic create more"] {
         refused("unsupported", run(&dir, args));
     }
+    // One such topic does not hide the others.
+    let (_dir, data, _) = with_records();
+    run(&data, "topic create newer").ok();
+    fs::write(data.join("newer/topic"), "annals topic 99\n").unwrap();
+    let verified = run(&data, "verify");
+    assert!(String::from_utf8_lossy(&verified.out).contains("1 topic, 1 partition, 100 offsets: no damage"), "{verified:?}");
+    refused("unsupported", verified);
 }
 
 #[test]

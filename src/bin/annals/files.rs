@@ -2,7 +2,8 @@
 
 use super::DataDirectory;
 use super::failure::{
-    Advice, BAD_PLACE, DAMAGE, DAMAGE_FOUND, Failure, NO_DATA, NO_FILE, NO_PARTITION, NOT_OUR_FILE, Outcome, READ_ONLY, missing,
+    Advice, BAD_PLACE, DAMAGE, DAMAGE_FOUND, Failure, Failures, NO_DATA, NO_FILE, NO_PARTITION, NOT_OUR_FILE, Outcome, READ_ONLY,
+    missing,
 };
 use super::output::{Output, Progress};
 use super::values::{count_of, partition_number};
@@ -104,12 +105,18 @@ pub fn verify(options: &VerifyOptions, data: &DataDirectory, out: &mut Output) -
         return Err(Failure::new(NO_DATA, format_args!("{} is no data directory", data.path()?.display())));
     }
     let mut progress = Progress::new("partitions verified", true);
-    let (mut partition_count, mut offset_count, mut damage_count) = (0, 0, 0);
+    let (mut topic_count, mut partition_count, mut offset_count, mut damage_count) = (names.len() as u64, 0, 0, 0);
+    let mut failures = Failures::default();
     for name in &names {
         let topic = match broker.topic(name) {
             Err(error) if error.kind() == ErrorKind::Corrupt => {
                 damage_count += 1;
                 writeln!(out, "{name}: damaged: {error}")?;
+                continue;
+            }
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                topic_count -= 1;
+                failures.add(error);
                 continue;
             }
             // It was deleted meanwhile.
@@ -148,10 +155,10 @@ pub fn verify(options: &VerifyOptions, data: &DataDirectory, out: &mut Output) -
         damage_count += show_damage(out, OFFSETS_TOPIC, found)?;
     }
     let result = if damage_count == 0 { "no damage" } else { "DAMAGED" };
-    let counts = [(names.len() as u64, "topic"), (partition_count, "partition"), (offset_count, "offset")];
+    let counts = [(topic_count, "topic"), (partition_count, "partition"), (offset_count, "offset")];
     let [topics, partitions, offsets] = counts.map(|(count, thing)| count_of(count, thing));
     writeln!(out, "{topics}, {partitions}, {offsets}: {result}")?;
-    refuse_damage(DAMAGE_FOUND, data.path()?, damage_count)
+    refuse_damage(DAMAGE_FOUND, data.path()?, damage_count).and(failures.outcome())
 }
 
 /// Prints what is damaged, and returns how much.
