@@ -268,6 +268,19 @@ fn another_version_has_written_the_data() {
 }
 
 #[test]
+fn damaged_settings_of_the_committed_offsets_are_not_copied() {
+    let [(dir, data, _), (_other_dir, other, _)] = [with_records(), with_records()];
+    run(&data, "consume orders --group g").ok();
+    run(&other, "consume orders --group other").ok();
+    let settings = "__consumer_offsets/topic";
+    fs::write(data.join(settings), "damaged").unwrap();
+    refused("damage", run(&data, &format!("repair __consumer_offsets --to {}", dir.join("copy").display())));
+    // What docs/tool.md advises.
+    fs::copy(other.join(settings), data.join(settings)).unwrap();
+    assert_eq!(run(&data, "consume orders --group g").ok(), "");
+}
+
+#[test]
 fn damage() {
     let (_dir, data, segment) = with_records();
     damage_batch(&segment, 4);

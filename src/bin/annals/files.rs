@@ -198,6 +198,13 @@ fn copy(options: &RepairOptions, data: &DataDirectory, out: &mut Vec<u8>) -> Out
     }
     // The committed offsets are no topic for users, but can be damaged like one.
     let partition_count = if name == OFFSETS_TOPIC { 1 } else { topic?.partition_count() };
+    if name == OFFSETS_TOPIC
+        && let Err(error) = broker.groups()
+        && error.to_string().contains(&format!("{OFFSETS_TOPIC}/topic"))
+    {
+        // The copy would have the same settings.
+        return Err(error.into());
+    }
     let directory = create_copy(&from, &to)?;
     for number in 0..partition_count {
         if !from.join(number.to_string()).exists() {
