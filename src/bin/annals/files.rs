@@ -26,7 +26,8 @@ const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
 Each line is a part of the file: the position of its first byte, what it is, and its fields. A damaged part has a line as well, and the
 good parts behind it follow. The exit code is 3 if there is damage. In a file that is still written, \"free\" is space for more batches, and
-\"incomplete\" is a batch that was not written completely, or was damaged later: `annals verify` says which.")]
+\"incomplete\" is a batch that was not written completely, or was damaged later: `annals verify` says which. Only `verify`
+notices that the end of a file is missing.")]
 pub struct DumpOptions {
     /// A segment, or the file state of a partition.
     file: PathBuf,
