@@ -5,6 +5,7 @@ use crate::ErrorKind;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
+use proptest::test_runner::FileFailurePersistence;
 
 const GOLDEN: [(&str, &[u8]); 5] = [
     ("plain", include_bytes!("../../tests/golden/batch-plain.bin")),
@@ -129,7 +130,11 @@ fn any_records() -> impl Strategy<Value = Vec<Plain>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::test_size(32, 256, 10_000) as u32))]
+    #![proptest_config(ProptestConfig {
+        cases: crate::test_size(32, 256, 10_000) as u32,
+        failure_persistence: Some(Box::new(FileFailurePersistence::Direct("tests/golden/proptest-seeds.txt"))),
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn records_come_back(records in any_records()) {
