@@ -149,6 +149,12 @@ pub use schedule::Maintenance;
 pub use table::Table;
 pub use topic::Topic;
 
+/// What is in the files of annals.
+///
+#[doc = include_str!("../docs/format.md")]
+#[cfg(doc)]
+pub mod format {}
+
 /// Runs the programs of the pages.
 #[cfg(doctest)]
 mod pages {
