@@ -651,6 +651,24 @@ fn a_reader_does_not_keep_the_space_of_a_full_disk() {
     assert_eq!(reader.next().unwrap().unwrap().iter().next().unwrap().offset(), 10);
 }
 
+#[test]
+fn a_file_that_could_not_be_removed_goes_with_the_last_segment() {
+    let disk = SimDisk::new(1);
+    let open =
+        |disk: &SimDisk| Partition::options().maintenance(Maintenance::Manual).segment_bytes_max(4096).open_in(disk.root());
+    let log = open(&disk).unwrap();
+    for _ in 0..4 {
+        log.append([Record::new(&[7; 3000])]).wait().unwrap();
+    }
+    disk.inject(Fault::new(Operation::Remove));
+    log.delete_records(1).unwrap_err();
+    // There is no space for a new segment, so the log is left without any.
+    disk.inject(Fault::new(Operation::Create).error(ErrorKind::NoSpace).forever());
+    log.delete_records(4).unwrap();
+    disk.clear_faults();
+    assert_eq!(open(&disk.after_power_cut()).unwrap().log_end_offset(), 4);
+}
+
 /// What is reserved for later records is no part of the size that the retention keeps.
 #[test]
 fn retention_by_size_counts_records_only() {

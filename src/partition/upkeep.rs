@@ -377,9 +377,13 @@ impl Inner {
     fn clear(&self, upkeep: &mut Upkeep, writer: &mut Writer) -> Result<()> {
         // A log that ends before its start after a power cut would look damaged.
         self.take_unsynced(writer).map_or(Ok(()), |unsynced| self.sync_files(upkeep, unsynced))?;
+        // Removing a file may have failed earlier. If it stayed alone, the last segment would seem to be missing.
+        let mut left: Vec<_> = self.directory.names()?.iter().filter_map(|name| Name::parse(name)).collect();
+        left.retain(|name| name.is_complete() && self.segments.lock().values().all(|slot| slot.name != *name));
         let end = self.end.get();
         self.commit_state(upkeep, |state| state.log_start = end)?;
         self.start.store(end, Ordering::Release);
+        left.iter().try_for_each(|name| self.directory.remove(&name.to_string()))?;
         // The old marks would seem to belong to the new segment.
         upkeep.state.remove_marks().map_err(|error| self.fail(error))?;
         // The sync may have renamed them.
