@@ -508,6 +508,9 @@ impl Partition {
     /// Consumer groups keep what they have committed. A group that was beyond the new end would leave out new records: set it back with
     /// [`Consumer::seek`](crate::Consumer::seek) and a commit.
     ///
+    /// What [compaction](crate::Compaction) has removed does not come back. So a key can be left without any value, and the new end can be far
+    /// before `from`.
+    ///
     #[doc = example!(abc)]
     /// assert_eq!(log.truncate(1)?, 1);
     /// assert_eq!(log.append([Record::new("another b")]).wait()?.offset(), 1);
