@@ -268,6 +268,18 @@ fn what_fails_in_an_outage_is_overtaken_by_nothing() {
 }
 
 #[test]
+fn a_topic_cannot_have_the_name_of_something_else() {
+    let (_network, servers) = three();
+    for server in &servers {
+        server.disk.root().create("config").unwrap();
+        server.disk.root().create_directory("logs").unwrap().create("today").unwrap();
+    }
+    let create = |name| servers[0].broker.create_topic(name, TopicOptions::new()).map(drop).map_err(|error| error.kind());
+    let (refused, exists) = (Err(ErrorKind::InvalidInput), Err(ErrorKind::AlreadyExists));
+    assert_eq!(["config", "logs", "orders", "orders"].map(create), [refused, refused, Ok(()), exists]);
+}
+
+#[test]
 fn members_take_over_from_a_broker_that_does_not_answer() {
     let (_network, servers) = three();
     let mut consumers = two_members(&servers, Duration::from_secs(300));
