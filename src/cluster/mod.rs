@@ -362,7 +362,7 @@ impl Replication for Handle {
     }
 
     fn poll_copy(&self, topic_id: u128, partition: u32, waker: &Waker) -> Result<bool> {
-        Ok(node(&self.node)?.poll_copy(shard_of(topic_id, partition), waker))
+        node(&self.node)?.poll_copy(shard_of(topic_id, partition), waker)
     }
 
     fn close(&self) -> Result<()> {

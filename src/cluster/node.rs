@@ -177,10 +177,20 @@ impl Node {
     }
 
     /// Whether this broker has all records of a shard. If not, it gets a copy, and `waker` is called when that is here.
-    pub(crate) fn poll_copy(&self, number: u32, waker: &Waker) -> bool {
+    ///
+    /// # Errors
+    /// `Poisoned` if the copy has failed before it was complete.
+    pub(crate) fn poll_copy(&self, number: u32, waker: &Waker) -> Result<bool> {
         // Also if the copy is here: it may have to move, and whoever reads it keeps it.
         self.read_here.lock().insert(number);
-        self.arrivals.poll_for(waker, || self.has_copy(number).then_some(())).is_some()
+        let look =
+            || if self.has_copy(number) { Some(Ok(true)) } else { self.failure(number).map(|error| Err(poisoned(&error))) };
+        self.arrivals.poll_for(waker, look).unwrap_or(Ok(false))
+    }
+
+    /// Why a shard has stopped. Without the catalog, no other shard can go on.
+    fn failure(&self, number: u32) -> Option<Error> {
+        [CATALOG, number].into_iter().find_map(|number| self.shard(number)?.check().err())
     }
 
     pub(crate) fn main(&self) -> Arc<Shard> {
@@ -745,6 +755,11 @@ impl Node {
     }
 }
 
+/// What users of a shard are told after it has failed.
+fn poisoned(error: &Error) -> Error {
+    error!(Poisoned, "the broker has to be opened again: {error}")
+}
+
 /// Keeps house.
 impl Node {
     /// Work that is not urgent is looked at after two heartbeats.
@@ -761,14 +776,15 @@ impl Node {
                 // This task may hear of it late, and the end of a shard is no failure then.
                 return;
             }
-            let failure = |number| self.shard(number)?.check().err();
-            // Without the catalog, no other shard can go on.
-            let of_catalog = failure(CATALOG).inspect(|_| self.catalog.close());
+            if self.failure(CATALOG).is_some() {
+                self.catalog.close();
+            }
             for (number, outbox) in (CATALOG..).zip(&self.outboxes) {
-                if let Some(error) = of_catalog.clone().or_else(|| failure(number)) {
+                if let Some(error) = self.failure(number) {
                     let now = Types::now();
                     if stopped_at.get(&number).is_none_or(|at| now - *at > TIDY_PAUSE) {
                         stopped_at.insert(number, now);
+                        self.arrivals.increment();
                         let (node, error) = (self.clone(), error.clone());
                         // Whoever reads there would wait for ever. An error means that the broker is closed.
                         drop(Types::spawn(async move { drop(on_disk(move || node.stop_copies(number, &error)).await) }));
@@ -782,8 +798,7 @@ impl Node {
 
     /// Lets everything fail that uses the copies of a shard.
     fn stop_copies(&self, shard: u32, error: &Error) -> Result<()> {
-        let (broker, message) = (self.broker.upgrade()?, format!("the broker has to be opened again: {error}"));
-        let error = Error::new(ErrorKind::Poisoned, message);
+        let (broker, error) = (self.broker.upgrade()?, poisoned(error));
         for name in broker.topics()? {
             let topic = broker.topic(&name)?;
             let copies = topic.open_partitions().into_iter().filter(|(partition, _)| shard_of(topic.id(), *partition) == shard);

@@ -280,6 +280,27 @@ fn a_topic_cannot_have_the_name_of_something_else() {
 }
 
 #[test]
+fn a_consumer_hears_that_its_copy_does_not_fit() {
+    let (network, servers) = three();
+    let fourth = open(&network, 4, SimDisk::new(4));
+    let shard = wait_for("fair share", || {
+        let shards = servers[0].cluster.describe().unwrap().shards;
+        let (here, elsewhere): (Vec<_>, Vec<_>) = shards.iter().partition(|shard| shard.brokers.contains(&4));
+        (here.len() == 2 && shards.iter().all(|shard| !shard.is_moving)).then(|| elsewhere[0].number)
+    });
+    let orders = servers[0].broker.create_topic("orders", TopicOptions::new().partitions(3)).unwrap();
+    let partition = (0..3).find(|partition| 1 + (orders.id() as u32).wrapping_add(*partition) % 3 == shard).unwrap();
+    let producer = servers[0].broker.producer().build().unwrap();
+    for _ in 0..8 {
+        producer.send((&orders, partition), Record::new(&vec![7; 500_000])).unwrap().wait().unwrap();
+    }
+    wait_for("topic", || fourth.broker.topic("orders").ok());
+    fourth.disk.set_budget(fourth.disk.used_bytes() + (1 << 20));
+    let mut consumer = fourth.broker.consumer().assign([("orders", partition)]).build().unwrap();
+    assert_eq!(consumer.poll(PATIENCE).unwrap_err().kind(), ErrorKind::Poisoned);
+}
+
+#[test]
 fn members_take_over_from_a_broker_that_does_not_answer() {
     let (_network, servers) = three();
     let mut consumers = two_members(&servers, Duration::from_secs(300));

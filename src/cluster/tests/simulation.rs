@@ -475,7 +475,7 @@ async fn run(seed: u64) -> Summary {
     for shard in shards() {
         // Whoever has no copy gets one.
         servers.lock().values().for_each(|server| {
-            server.node.poll_copy(shard, Waker::noop());
+            drop(server.node.poll_copy(shard, Waker::noop()));
         });
     }
     sleep(10_000).await;
