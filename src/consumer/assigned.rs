@@ -54,6 +54,12 @@ impl Assigned {
         self.log.is_some() && self.committed != Some(self.position)
     }
 
+    /// What the group has committed, unless it lies before the log or behind the position.
+    pub(super) fn good_commit(&self, group: &Group) -> Option<u64> {
+        let offset = group.offsets.committed(&group.name, &self.partition, self.topic_id)?.offset;
+        (self.log.as_ref()?.log_start_offset()..=self.position).contains(&offset).then_some(offset)
+    }
+
     /// Whether the log was truncated before the position, or deleted.
     pub(super) fn is_cut(&self) -> bool {
         self.log.as_ref().is_some_and(|log| !log.is_replicated() && (self.position > log.log_end_offset() || log.is_closed()))

@@ -69,6 +69,9 @@ pub struct Consumer {
     /// Automatic commits that other brokers may not have yet.
     #[cfg(feature = "cluster")]
     auto_commits: Vec<Receipt<()>>,
+    /// The same for commits of where the group begins.
+    #[cfg(feature = "cluster")]
+    start_commits: Vec<Receipt<()>>,
     /// The timer wakes this consumer at this time, or has done so.
     alarm: Duration,
 }
@@ -176,6 +179,8 @@ impl Consumer {
             let keys = group.offsets.partitions(&group.name).into_iter().map(|partition| (group.name.clone(), Some(partition)));
             self.has_unstored_start = self.options.broker.store_commits(keys.collect()).and_then(Receipt::wait).is_err();
         }
+        #[cfg(feature = "cluster")]
+        self.commit_start_again();
         self.follow_group(true)?;
         if self.group.as_ref().is_some_and(|group| group.timer.clock.now() >= self.next_auto_commit) {
             // What earlier polls have returned counts as done now.
@@ -328,20 +333,18 @@ impl Consumer {
     /// counts also if the disk is full.
     fn commit_start(&mut self) {
         for assigned in self.partitions.iter_mut().filter(|assigned| assigned.committed.is_none()) {
-            if let Some((group, log)) = self.group.as_ref().zip(assigned.log.as_ref()) {
-                // After a reset, what the group has committed is still good, unless it lies outside of the log.
-                let known = group.offsets.committed(&group.name, &assigned.partition, assigned.topic_id);
-                let range = log.log_start_offset()..=assigned.position;
-                assigned.committed = known.map(|known| known.offset).filter(|offset| range.contains(offset));
-            }
+            // After a reset, what the group has committed may still be good.
+            assigned.committed = self.group.as_ref().and_then(|group| assigned.good_commit(group));
         }
         let committed = self.commit_where(|assigned| assigned.committed.is_none());
-        if !self.options.broker.is_replicated() {
-            // An earlier member may have failed, too.
-            let is_behind = |group: &Arc<Group>| group.offsets.is_behind(&group.name);
-            let has_failed = committed.and_then(Receipt::wait).is_err() || self.group.as_ref().is_some_and(is_behind);
-            self.has_unstored_start |= has_failed && !self.options.broker.is_read_only();
+        #[cfg(feature = "cluster")]
+        if self.options.broker.is_replicated() {
+            return self.watch_start(committed.unwrap_or_else(|error| Receipt::done(Err(error))));
         }
+        // An earlier member may have failed, too.
+        let is_behind = |group: &Arc<Group>| group.offsets.is_behind(&group.name);
+        let has_failed = committed.and_then(Receipt::wait).is_err() || self.group.as_ref().is_some_and(is_behind);
+        self.has_unstored_start |= has_failed && !self.options.broker.is_read_only();
     }
 
     fn sort_partitions(&mut self) {
@@ -683,6 +686,8 @@ impl Consumer {
     /// As [`commit`](Self::commit). The consumer has left its group nevertheless.
     pub fn close(mut self) -> Result<()> {
         self.options.broker.check_process()?;
+        #[cfg(feature = "cluster")]
+        self.commit_start_again();
         // What was lost since the last poll can neither be committed nor given up.
         let lost = self.follow_group(false);
         let lost = if self.options.auto_commit_every.is_some() { lost } else { Ok(()) };

@@ -533,6 +533,8 @@ impl ConsumerOptions {
             has_unstored_start: false,
             #[cfg(feature = "cluster")]
             auto_commits: Vec::new(),
+            #[cfg(feature = "cluster")]
+            start_commits: Vec::new(),
             alarm: Duration::ZERO,
         };
         for partition in std::mem::take(&mut consumer.options.assigned) {

@@ -3,6 +3,7 @@
 use super::*;
 use crate::broker::Broker;
 use crate::partition::Partition;
+use std::pin::Pin;
 
 impl Consumer {
     /// Commits automatically. Also returns the error of an earlier commit.
@@ -22,6 +23,32 @@ impl Consumer {
         let receipt = self.commit_where(Assigned::is_behind)?;
         self.auto_commits.push(receipt);
         earlier
+    }
+
+    /// Keeps the receipt for where the group begins. The consumer is woken when it is done.
+    pub(super) fn watch_start(&mut self, mut receipt: Receipt<()>) {
+        match Pin::new(&mut receipt).poll(&mut Context::from_waker(&self.sleeper.clone().into())) {
+            Poll::Pending => self.start_commits.push(receipt),
+            Poll::Ready(Ok(())) => {}
+            Poll::Ready(Err(error)) => self.start_commits.push(Receipt::done(Err(error))),
+        }
+    }
+
+    /// Commits again where the group begins, if the other brokers have not taken it.
+    pub(super) fn commit_start_again(&mut self) {
+        let mut has_failed = false;
+        self.start_commits.retain(|receipt| {
+            let result = receipt.wait_timeout(Duration::ZERO);
+            has_failed |= result.is_err();
+            matches!(result, Ok(None))
+        });
+        if let Some(group) = self.group.as_ref().filter(|_| has_failed) {
+            let lacking =
+                self.partitions.iter().filter(|assigned| assigned.log.is_some() && assigned.good_commit(group).is_none());
+            let receipt =
+                self.commit_offsets(lacking.filter_map(|assigned| Some((assigned.partition.clone(), assigned.committed?))));
+            self.watch_start(receipt);
+        }
     }
 }
 

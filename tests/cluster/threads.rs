@@ -2,7 +2,7 @@
 
 use annals::cluster::{Cluster, Inbox, Lane, MemoryNetwork, Tls, Transport};
 use annals::disk::SimDisk;
-use annals::{Broker, BrokerOptions, Consumer, ErrorKind, Record, Result, Retention, TopicOptions};
+use annals::{Broker, BrokerOptions, Consumer, ErrorKind, Record, Result, Retention, StartAt, TopicOptions};
 use std::collections::BTreeSet;
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -265,6 +265,37 @@ fn what_fails_in_an_outage_is_overtaken_by_nothing() {
     let values = values(broker, "orders");
     // It is not known whether the first record is stored.
     assert!(values == ["a", "d"] || values == ["a", "b", "d"], "{values:?}");
+}
+
+#[test]
+fn commits_in_an_outage_are_not_taken_for_stored() {
+    let (_network, mut servers) = three();
+    // It takes no partitions away while it is cut off.
+    let leader = wait_for("leader", || servers[0].cluster.describe().unwrap().leader().map(|leader| leader.number));
+    servers.rotate_left(leader as usize - 1);
+    let broker = &servers[0].broker;
+    let orders = broker.create_topic("orders", TopicOptions::new()).unwrap();
+    orders.partition(0).unwrap().append([Record::new("a")]).wait().unwrap();
+    let [mut old, mut new] = [("old", StartAt::Earliest), ("new", StartAt::Latest)]
+        .map(|(group, start)| broker.consumer().group(group).subscribe(["orders"]).start_at(start).build().unwrap());
+    wait_for("record", || (old.poll(Duration::from_millis(100)).unwrap().len() == 1).then_some(()));
+    old.commit().wait().unwrap();
+    wait_for("partition", || broker.describe_group("new").unwrap().members.pop()?.partitions.pop());
+
+    servers[1..].iter().for_each(|server| server.is_silent.store(true, Ordering::Relaxed));
+    // The other brokers may have another offset by now.
+    let same = old.commit();
+    thread::sleep(Duration::from_millis(100));
+    // This commits where the group begins.
+    assert_eq!(partitions_of(&mut new), 1);
+    same.wait().unwrap_err();
+    wait_for("failure", || new.committed(("orders", 0)).unwrap().is_none().then_some(()));
+    servers[1..].iter().for_each(|server| server.is_silent.store(false, Ordering::Relaxed));
+    wait_for("start of the group", || {
+        partitions_of(&mut new);
+        let committed = servers[1].broker.describe_group("new").ok()?.partitions.pop()?.committed?;
+        (committed.offset == 1).then_some(())
+    });
 }
 
 #[test]
