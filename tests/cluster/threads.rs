@@ -11,8 +11,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Groups without members are forgotten after this time.
-const RETENTION: Duration = Duration::from_secs(2);
 
 /// A broker with what is needed to open it again.
 struct Server {
@@ -52,7 +50,7 @@ fn open_at(network: &MemoryNetwork, number: u32, address: &str, peers: &[&str], 
     let opened = wait_for("free address", || {
         let transport = Wire(network.transport(address), is_silent.clone());
         let cluster = Cluster::new(number, address, transport).peers(peers.iter().copied());
-        match BrokerOptions::new().cluster(cluster.clone()).offsets_retention(RETENTION).open_in(disk.root()) {
+        match BrokerOptions::new().cluster(cluster.clone()).open_in(disk.root()) {
             // The threads of a broker that was dropped a moment ago still use it.
             Err(error) if error.kind() == ErrorKind::AlreadyExists => None,
             broker => Some((cluster, broker.unwrap_or_else(|error| panic!("broker {number}: {error}")))),
@@ -473,8 +471,14 @@ fn members_on_two_brokers_share_the_partitions() {
 #[test]
 fn groups_without_members_are_forgotten_on_all_brokers() {
     let network = MemoryNetwork::new();
-    let servers = open_all(&network, [1, 2, 3].map(SimDisk::new));
-    let [one, two, _] = [0, 1, 2].map(|at| &servers[at].broker);
+    let open = |number: u32| {
+        let address = number.to_string();
+        let cluster = Cluster::new(number, &address, network.transport(&address)).peers(["1", "2", "3"]);
+        BrokerOptions::new().cluster(cluster).offsets_retention(Duration::from_secs(2)).open_in_memory().unwrap()
+    };
+    let brokers =
+        thread::scope(|scope| [1, 2, 3].map(|number| scope.spawn(move || open(number))).map(|thread| thread.join().unwrap()));
+    let [one, two, _] = &brokers;
     one.create_topic("orders", TopicOptions::new()).unwrap();
     wait_for("topic", || two.topic("orders").ok());
     let join = |group: &str| {
@@ -491,11 +495,11 @@ fn groups_without_members_are_forgotten_on_all_brokers() {
     idle.close().unwrap();
     wait_for("end of the group", || {
         let is_forgotten =
-            |server: &Server| server.broker.describe_group("idle").is_err_and(|error| error.kind() == ErrorKind::NotFound);
-        servers.iter().all(is_forgotten).then_some(())
+            |broker: &Broker| broker.describe_group("idle").is_err_and(|error| error.kind() == ErrorKind::NotFound);
+        brokers.iter().all(is_forgotten).then_some(())
     });
-    for server in &servers {
-        let busy = server.broker.describe_group("busy").unwrap();
+    for broker in &brokers {
+        let busy = broker.describe_group("busy").unwrap();
         assert_eq!(busy.partitions[0].committed.as_ref().map(|committed| committed.offset), Some(0));
     }
 }
