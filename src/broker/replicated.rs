@@ -37,7 +37,8 @@ impl Broker {
     pub(super) fn create_on_all(&self, name: &str, id: u128, options: TopicOptions) -> Result<Topic> {
         // Once the brokers have agreed on a topic, each of them stops if it cannot create it.
         let (mut topics, directory) = (self.lock_topics_for(name)?, &self.inner.directory);
-        let is_taken = directory.open_directory(name).is_ok() || directory.names()?.iter().any(|other| other == name);
+        let names = self.inner.shared.with_files(|| directory.names())?;
+        let is_taken = directory.open_directory(name).is_ok() || names.iter().any(|other| other == name);
         if is_taken && self.find_locked(name, &mut topics)?.is_none() {
             bail!(InvalidInput, "{} is there already, and is no topic of this name", directory.path().join(name).display());
         }
