@@ -179,9 +179,9 @@ impl Consumer {
             let keys = group.offsets.partitions(&group.name).into_iter().map(|partition| (group.name.clone(), Some(partition)));
             self.has_unstored_start = self.options.broker.store_commits(keys.collect()).and_then(Receipt::wait).is_err();
         }
+        self.follow_group(true)?;
         #[cfg(feature = "cluster")]
         self.commit_start_again();
-        self.follow_group(true)?;
         if self.group.as_ref().is_some_and(|group| group.timer.clock.now() >= self.next_auto_commit) {
             // What earlier polls have returned counts as done now.
             self.commit_automatically()?;
@@ -686,10 +686,10 @@ impl Consumer {
     /// As [`commit`](Self::commit). The consumer has left its group nevertheless.
     pub fn close(mut self) -> Result<()> {
         self.options.broker.check_process()?;
-        #[cfg(feature = "cluster")]
-        self.commit_start_again();
         // What was lost since the last poll can neither be committed nor given up.
         let lost = self.follow_group(false);
+        #[cfg(feature = "cluster")]
+        self.commit_start_again();
         let lost = if self.options.auto_commit_every.is_some() { lost } else { Ok(()) };
         let (owned, broker) = (self.assignment(), &self.options.broker);
         let (is_replicated, is_read_only) = (broker.is_replicated(), broker.is_read_only());

@@ -3,7 +3,6 @@
 use super::*;
 use crate::broker::Broker;
 use crate::partition::Partition;
-use std::pin::Pin;
 
 impl Consumer {
     /// Commits automatically. Also returns the error of an earlier commit.
@@ -26,11 +25,9 @@ impl Consumer {
     }
 
     /// Keeps the receipt for where the group begins. The consumer is woken when it is done.
-    pub(super) fn watch_start(&mut self, mut receipt: Receipt<()>) {
-        match Pin::new(&mut receipt).poll(&mut Context::from_waker(&self.sleeper.clone().into())) {
-            Poll::Pending => self.start_commits.push(receipt),
-            Poll::Ready(Ok(())) => {}
-            Poll::Ready(Err(error)) => self.start_commits.push(Receipt::done(Err(error))),
+    pub(super) fn watch_start(&mut self, receipt: Receipt<()>) {
+        if !matches!(receipt.finish(Some(&self.sleeper.clone().into())), Ok(Some(()))) {
+            self.start_commits.push(receipt);
         }
     }
 
@@ -38,21 +35,25 @@ impl Consumer {
     pub(super) fn commit_start_again(&mut self) {
         let mut has_failed = false;
         self.start_commits.retain(|receipt| {
-            let result = receipt.wait_timeout(Duration::ZERO);
+            let result = receipt.finish(Some(&self.sleeper.clone().into()));
             has_failed |= result.is_err();
             matches!(result, Ok(None))
         });
         if let Some(group) = self.group.as_ref().filter(|_| has_failed) {
-            let lacking =
-                self.partitions.iter().filter(|assigned| assigned.log.is_some() && assigned.good_commit(group).is_none());
-            let receipt =
-                self.commit_offsets(lacking.filter_map(|assigned| Some((assigned.partition.clone(), assigned.committed?))));
+            let receipt = self.commit_offsets(self.partitions.iter().filter_map(|assigned| assigned.lacking_start(group)));
             self.watch_start(receipt);
         }
     }
 }
 
 impl Assigned {
+    /// Where this consumer has begun, if the group has no offset in the log. Any other one is from the program, and has to stay.
+    fn lacking_start(&self, group: &Group) -> Option<(TopicPartition, u64)> {
+        let (log_start, start) = (self.log.as_ref()?.log_start_offset(), self.committed?);
+        let known = group.offsets.committed(&group.name, &self.partition, self.topic_id);
+        known.is_none_or(|known| known.offset < log_start.min(start)).then(|| (self.partition.clone(), start))
+    }
+
     /// Whether the log was closed, but neither the topic nor the broker is gone.
     pub(super) fn is_replaced(&self, broker: &Broker) -> bool {
         let is_replicated = self.log.as_ref().is_some_and(Partition::is_replicated);
