@@ -33,7 +33,7 @@ or value is null. Bytes that are not UTF-8 are in key_base64 or value_base64 ins
 timestamp_ms instead.
 
 With --group, the command goes on where the group has stopped, and commits what it has printed. --from counts only for partitions for
-which the group has committed nothing. No other process may have the directory open.")]
+which the group has committed nothing. No other process may have the directory open for writing.")]
 pub struct Options {
     /// The topic to read.
     topic: String,

@@ -60,7 +60,7 @@ pub struct VerifyOptions {
 
 Copies everything that is not damaged, and prints which offsets are lost. The records keep their offsets, and groups go on where they have
 stopped. The original stays as it is. To use the copy, put it in the place of the original, as above. No other process may have the data
-directory open until that is done.")]
+directory open for writing until that is done.")]
 pub struct RepairOptions {
     /// The damaged topic.
     topic: String,
