@@ -550,6 +550,7 @@ impl Machine {
             self.promises.update(|promises| {
                 (promises.table, promises.is_installing) = (Arc::new(state.table.to_bytes()), true);
             })?;
+            self.catalog.note_change(state.table.applied.map_or(0, |entry| entry.index));
             self.install_topics(&state.table)?;
         } else {
             self.checkpoint_locked(&mut state, &broker)?;
