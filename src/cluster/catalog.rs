@@ -33,8 +33,8 @@ pub(crate) fn shard_of(topic_id: u128, partition: u32) -> u32 {
 /// What this broker knows by now.
 #[derive(Default)]
 pub(crate) struct Catalog {
-    /// The names of the topics.
-    names: Mutex<BTreeMap<u128, Arc<str>>>,
+    /// The name and the count of partitions of each topic.
+    topics: Mutex<BTreeMap<u128, (Arc<str>, u32)>>,
     places: Mutex<Places>,
     /// The count of entries that this broker has applied.
     applied: Watermark,
@@ -56,7 +56,7 @@ impl Catalog {
     /// Replaces everything by what the table of the catalog says.
     pub(crate) fn publish(&self, table: &Table) {
         self.follow_places(table);
-        *self.names.lock() = table.topics.iter().map(|(id, row)| (*id, row.name.clone())).collect();
+        *self.topics.lock() = table.topics.iter().map(|(id, row)| (*id, (row.name.clone(), row.partition_count))).collect();
         let applied = table.applied.map_or(0, |entry| entry.index + 1);
         // The first entry stands for the topics that a broker has brought with it.
         self.len.store(applied.max(1), Ordering::SeqCst);
@@ -69,13 +69,14 @@ impl Catalog {
         self.len.store(index + 1, Ordering::SeqCst);
     }
 
-    pub(crate) fn add(&self, topic_id: u128, name: &Arc<str>) {
-        self.names.lock().insert(topic_id, name.clone());
+    /// The topic was created or altered.
+    pub(crate) fn set(&self, topic_id: u128, name: &Arc<str>, partition_count: u32) {
+        self.topics.lock().insert(topic_id, (name.clone(), partition_count));
     }
 
     /// The topic is about to be deleted.
     pub(crate) fn remove(&self, topic_id: u128) {
-        self.names.lock().remove(&topic_id);
+        self.topics.lock().remove(&topic_id);
     }
 
     pub(crate) fn note_applied(&self, index: u64) {
@@ -93,7 +94,12 @@ impl Catalog {
 
     /// The name of a topic. `None`: it was deleted, if this broker has applied the entry that has created it.
     pub(crate) fn name(&self, topic_id: u128) -> Option<Arc<str>> {
-        self.names.lock().get(&topic_id).cloned()
+        self.topics.lock().get(&topic_id).map(|(name, _)| name.clone())
+    }
+
+    /// How many partitions a topic has. `None`: as for [`Catalog::name`].
+    pub(crate) fn partition_count(&self, topic_id: u128) -> Option<u32> {
+        self.topics.lock().get(&topic_id).map(|(_, count)| *count)
     }
 
     /// Does something with the copy of a partition on this broker. `None`: the topic was deleted.

@@ -70,7 +70,7 @@ pub(crate) struct TopicRow {
     pub(crate) name: Arc<str>,
     /// The content of its file.
     settings: String,
-    partition_count: u32,
+    pub(crate) partition_count: u32,
 }
 
 /// The last command of a node, which may come again.
@@ -157,7 +157,7 @@ impl Table {
         let names: BTreeSet<_> = self.offsets.keys().filter_map(|key| Some(key_of(key).ok()?.0)).collect();
         for name in names.into_iter().filter(|name| !self.groups.contains_key(name)) {
             // It may have had members until a moment ago.
-            let age = before.get(&name).map_or(0, |age| age + millis);
+            let age = before.get(&name).map_or(0, |age| age.saturating_add(millis));
             self.idle.insert(name, age);
         }
         let expired = |name: &Arc<str>| self.idle.get(name).is_some_and(|age| *age >= retention);
@@ -194,6 +194,9 @@ impl Table {
                     return Err(too_many_topics());
                 }
                 let (id, options) = parse(settings)?;
+                if let Some(other) = self.topics.get(&id) {
+                    bail!(Conflict, "topic {name} would have the same id as topic {}: try again", other.name);
+                }
                 let row = TopicRow { name: name.clone(), settings: settings.clone(), partition_count: options.partitions };
                 self.topics.insert(id, row);
                 self.assign_all();
@@ -216,8 +219,12 @@ impl Table {
                 }
                 self.assign_all();
             }
-            Change::DeleteTopic { topic_id, .. } => {
-                let row = self.topics.remove(topic_id).ok_or_else(|| error!(NotFound, "the topic was deleted"))?;
+            Change::DeleteTopic { name, topic_id } => {
+                // The broker finds the files by the name, so the name has to belong to the id.
+                if self.find(name) != Some(*topic_id) {
+                    bail!(NotFound, "the topic was deleted");
+                }
+                let row = self.topics.remove(topic_id).expect("it was found");
                 self.offsets.retain(|key, _| key_of(key).is_ok_and(|(_, partition)| partition.topic != row.name));
                 self.groups.values_mut().for_each(|group| group.forget_topic(&row.name));
                 self.assign_all();
@@ -456,11 +463,13 @@ impl Machine {
                 let (id, options) = parse(settings)?;
                 catalog.note_change(index);
                 broker.create_copy(name, id, options)?;
-                catalog.add(id, name);
+                catalog.set(id, name, options.partitions);
             }
             Change::AlterTopic { name, settings, .. } => {
+                let (id, options) = parse(settings)?;
                 catalog.note_change(index);
-                broker.alter_copy(name, parse(settings)?.1)?;
+                broker.alter_copy(name, options)?;
+                catalog.set(id, name, options.partitions);
                 follow_offsets(table, groups)?;
             }
             Change::DeleteTopic { name, topic_id } => {

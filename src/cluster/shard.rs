@@ -4,20 +4,23 @@
 
 use crate::broker::{CLUSTER_DIRECTORY, WeakBroker};
 use crate::cluster::calls::{self, Calls};
-use crate::cluster::catalog::{CATALOG, Catalog};
+use crate::cluster::catalog::{CATALOG, Catalog, shards};
 use crate::cluster::journal::Journal;
 use crate::cluster::links::{Addresses, Links, patience};
 use crate::cluster::machine::{Machine, Session, Table};
 use crate::cluster::members::voters;
-use crate::cluster::node::{ALIVE, Node};
+use crate::cluster::node::{ALIVE, Node, shard_for};
 use crate::cluster::promises::PromiseFile;
 use crate::cluster::question::{CopiedRecords, NodeQuestion, Question};
 use crate::cluster::raft::{Member, Raft, Snapshot, SnapshotMeta, Types, Vote, config, fatal, on_disk};
 use crate::cluster::transport::Lane;
-use crate::cluster::wire::{Command, Wire};
+use crate::cluster::wire::{Command, Sender, Wire};
+use crate::group::offsets::{OFFSETS_TOPIC, OffsetLog};
 use crate::partition::{Partition, Retention, Shared, SharedOptions, TopicOptions};
 use crate::receipt::Durability;
 use crate::record::{BatchRef, FRAME_LEN};
+use crate::replication::Change;
+use crate::topic::check_name;
 use crate::{Error, ErrorKind, Result};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
@@ -26,12 +29,17 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
 
 const JOURNAL: &str = "journal";
 /// A broker that lacks no more entries than this gets a vote.
 const LAG_MAX: u64 = 100;
 /// So much is copied with one question.
 const COPY_BYTES: usize = 1 << 20;
+/// The largest batch of a journal. It is larger than the largest change.
+const JOURNAL_BATCH_BYTES_MAX: u32 = 65 << 20;
+/// The largest command that fits into a batch of a journal, with the headers of the entry and the batch.
+const COMMAND_LEN_MAX: usize = JOURNAL_BATCH_BYTES_MAX as usize - 1024;
 
 /// How large the journal of a shard may get.
 #[derive(Clone, Copy, Debug)]
@@ -104,8 +112,7 @@ impl Shard {
             let settings = TopicOptions {
                 // Only whole files can be removed.
                 segment_bytes_max: (sizes.kept_bytes / 4).clamp(4 << 10, 64 << 20),
-                // Larger than the largest change.
-                batch_bytes_max: 65 << 20,
+                batch_bytes_max: JOURNAL_BATCH_BYTES_MAX,
                 durability: Durability::Durable,
                 read_level: Durability::Written,
                 retention: Retention::Forever,
@@ -179,11 +186,50 @@ impl Shard {
 
     /// Lets the leader carry out a command. Returns what has become of it.
     pub(crate) async fn propose(&self, command: Command) -> Option<Session> {
-        // What this broker cannot read would stop all of them.
-        let (sender, _) = command.read().ok()?;
+        let sender = self.admit(&command)?;
         self.raft.client_write(command).await.ok()?;
         let last = self.machine.look(move |table| table.sessions.get(&sender.node).cloned()).await?;
         ((last.number, last.sequence) == (sender.session, sender.sequence)).then_some(last)
+    }
+
+    /// Checks a command, and returns its sender. `None`: the machine could not carry it out, and that would stop all copies for ever.
+    ///
+    /// No command of a correct broker is refused.
+    fn admit(&self, command: &Command) -> Option<Sender> {
+        let (sender, changes) = command.read().ok().filter(|_| command.0.len() <= COMMAND_LEN_MAX)?;
+        // The deletion of a topic needs a command of its own: see `Machine::carry_out`.
+        if changes.len() > 1 && changes.iter().any(|change| matches!(change, Change::DeleteTopic { .. })) {
+            return None;
+        }
+        // If the sender knows more of the catalog, it is trusted. Otherwise a leader that cannot reach the catalog would stop all appends.
+        let knows_topics = self.catalog.has_applied(sender.catalog_len);
+        changes.iter().all(|change| self.can_carry_out(change, knows_topics)).then_some(sender)
+    }
+
+    /// Whether the machine can carry out a change, or answer it with an error. The machine checks batches, settings and all that depends on
+    /// its table.
+    fn can_carry_out(&self, change: &Change, knows_topics: bool) -> bool {
+        let partition_count = |topic_id: &u128| self.catalog.partition_count(*topic_id).filter(|_| knows_topics);
+        match change {
+            Change::ForgetTopic { topic_id } => self.number != CATALOG && partition_count(topic_id).is_none(),
+            _ if shard_for(change) != self.number => false,
+            Change::Append { topic_id, partition, .. } | Change::DeleteRecords { topic_id, partition, .. } => {
+                // The topic may have been deleted since the change was begun.
+                partition_count(topic_id).is_none_or(|count| *partition < count)
+            }
+            Change::CreateTopic { name, .. } => check_name(name).is_ok() && **name != *OFFSETS_TOPIC,
+            Change::Commit { entries } => self.broker.upgrade().is_ok_and(|broker| {
+                // A trial with offsets that are only in memory shows whether all keys and values can be decoded.
+                OffsetLog::new(broker.upkeep().clone(), Duration::ZERO).follow(entries, true).is_ok()
+            }),
+            Change::Place { shard, .. } => shards().contains(shard),
+            Change::AlterTopic { .. }
+            | Change::DeleteTopic { .. }
+            | Change::SetMembers { .. }
+            | Change::Release { .. }
+            | Change::RemoveMembers { .. }
+            | Change::AgeGroups { .. } => true,
+        }
     }
 
     /// Whether a broker may delete its copy. Only the leader knows.

@@ -4,17 +4,19 @@
 use crate::broker::{Broker, BrokerOptions};
 use crate::clock::{Clock, Timestamp};
 use crate::cluster::catalog::{CATALOG, shards};
+use crate::cluster::machine::Session;
 use crate::cluster::node::{Node, NodeOptions};
+use crate::cluster::question::Question;
 use crate::cluster::raft::{Member, Runtime, Types, nap};
 use crate::cluster::shard::JournalSizes;
 use crate::cluster::tests::history::{Event, violations};
 use crate::cluster::tests::support::{repeat, size};
 use crate::cluster::transport::{Inbox, Lane, Transport};
-use crate::cluster::wire::Wire;
+use crate::cluster::wire::{Command, Sender, Wire};
 use crate::cluster::{Cluster, Handle, NodeCell};
 use crate::disk::{Fault, Operation, SimDisk};
 use crate::partition::{Retention, TopicOptions};
-use crate::record::Record;
+use crate::record::{Batch, FRAME_LEN, Record, TimestampSource};
 use crate::replication::Change;
 use crate::schedule::Maintenance;
 use crate::{ErrorKind, Result};
@@ -554,4 +556,158 @@ fn clients_see_a_log_whatever_happens_to_the_brokers() {
     });
     println!("figure: simulated hours of clusters: {:.1}", seconds.into_inner() as f64 / 3600.0);
     println!("figure: brokers that were stopped while they copied records to another one: {}", copies_broken_off.into_inner());
+}
+
+/// The id of the topic `orders`. Its partitions 0 and 1 belong to the shards 2 and 3.
+const ORDERS: u128 = 1;
+
+fn create(name: &str, id: u128) -> Change {
+    Change::CreateTopic { name: name.into(), settings: TopicOptions::new().partitions(PARTITIONS).to_text(id) }
+}
+
+fn delete(name: &str, topic_id: u128) -> Change {
+    Change::DeleteTopic { name: name.into(), topic_id }
+}
+
+/// Appends two records.
+fn append(topic_id: u128, partition: u32) -> Change {
+    let mut batch = Batch::new();
+    (0..2).for_each(|_| batch.push(&Record::new("42")));
+    batch.finish(Timestamp::from_millis(0), TimestampSource::Producer).unwrap();
+    Change::Append { topic_id, partition, expected_end: None, batch: batch.framed(0)[FRAME_LEN..].to_vec() }
+}
+
+/// A cluster without faults, to which a test sends commands of its own.
+impl World {
+    /// Three brokers, and a record in each partition of `orders`.
+    async fn with_orders() -> Self {
+        let (net, servers) = (Net::default(), Servers::default());
+        let mut world = Self { pace: STORM, net, count: 3, servers, starts: 0, topics: ORDERS, summary: Summary::default() };
+        for number in 1..=3 {
+            world.start(number, SimDisk::new(world.starts)).await;
+        }
+        // Afterwards, each broker leads a shard.
+        sleep(12_000).await;
+        world.node(1).change(create("orders", ORDERS)).await.unwrap();
+        world.append_to_all("orders", 1).await;
+        world
+    }
+
+    fn node(&self, number: u32) -> Arc<Node> {
+        self.servers.lock()[&number].node.clone()
+    }
+
+    /// Lets broker 1 append a batch with `count` records to each partition.
+    async fn append_to_all(&self, topic: &str, count: usize) {
+        let topic = self.servers.lock()[&1].broker.topic(topic).unwrap();
+        for partition in 0..PARTITIONS {
+            topic.partition_here(partition).unwrap().append((0..count).map(|_| Record::new("42"))).await.unwrap();
+        }
+    }
+
+    /// Sends a command to the leader in the name of broker 3. Returns what has become of it.
+    async fn propose(&self, shard: u32, catalog_len: u64, changes: &[Change]) -> Option<Session> {
+        let node = self.node(3);
+        let copy = node.shard(shard).unwrap();
+        let sequence = copy.machine.table().sessions.get(&node.id).map_or(0, |last| last.sequence) + 1;
+        let command = Command::new(Sender { node: node.id, session: 1, sequence, catalog_len }, changes.iter());
+        let (leader, question) = (copy.leader_address().unwrap(), Question::Propose(shard, command));
+        let answer = node.calls.ask(&leader, Lane::Records, &question, Duration::from_secs(1)).await;
+        sleep(100).await;
+        answer.ok().flatten()
+    }
+
+    /// Checks that all shards work on all brokers.
+    async fn assert_works(&self) {
+        self.append_to_all("orders", 2).await;
+        sleep(300).await;
+        let servers = self.servers.lock();
+        for server in servers.values() {
+            (CATALOG..=*shards().end()).for_each(|shard| server.node.shard(shard).unwrap().check().unwrap());
+        }
+        assert_eq!(trouble(&servers, self.count), None);
+        assert!(have_applied_the_same(&servers));
+    }
+}
+
+#[test]
+fn wrong_commands_stop_no_shard() {
+    let key = [&[0, 1, 0, 1][..], b"g", &[0, 6], b"orders", &[0; 4]].concat();
+    let value = [&[0, 4][..], &[0; 12], &[1], &[0; 8], &[1, 0, 16], &ORDERS.to_be_bytes()].concat();
+    let commit = |key: &[u8], value: &[u8]| Change::Commit { entries: vec![(key.to_vec(), Some(value.to_vec()))] };
+    let age = || Change::AgeGroups { millis: u64::MAX - 1, retention: u64::MAX };
+    let huge = Change::Append { topic_id: ORDERS, partition: 0, expected_end: None, batch: vec![0; 65 << 20] };
+    let own = "__consumer_offsets";
+    // What is wrong, the shard, and the commands.
+    let cases = [
+        ("a command that is too long", 2, vec![vec![huge]]),
+        ("records for no partition", 1, vec![vec![append(ORDERS, 2)]]),
+        ("a deletion in no partition", 1, vec![vec![Change::DeleteRecords { topic_id: ORDERS, partition: 2, before: 0 }]]),
+        ("records for another shard", 3, vec![vec![append(ORDERS, 0)]]),
+        ("records for the catalog", CATALOG, vec![vec![append(ORDERS, 0)]]),
+        ("a topic outside the catalog", 1, vec![vec![create("orders", 8)]]),
+        ("forgetting a topic that exists", 2, vec![vec![Change::ForgetTopic { topic_id: ORDERS }]]),
+        ("a name that no topic can have", CATALOG, vec![vec![create("~cluster", 8)]]),
+        ("the name of the offsets", CATALOG, vec![vec![create(own, 8)], vec![delete(own, 8)]]),
+        ("the id of another topic", CATALOG, vec![vec![create("news", ORDERS)]]),
+        ("a deletion with a wrong name", CATALOG, vec![vec![delete("", ORDERS)]]),
+        ("a deletion that is not alone", CATALOG, vec![vec![create("news", 8), delete("news", 8), create("news", 9)]]),
+        ("a damaged key", CATALOG, vec![vec![commit(&[7], &value)]]),
+        ("a damaged value", CATALOG, vec![vec![commit(&key, &[7])]]),
+        ("an age that overflows", CATALOG, vec![vec![commit(&key, &value), age(), age(), age()]]),
+        ("a place for no shard", CATALOG, vec![vec![Change::Place { shard: 9, seen: None, brokers: [1, 2, 3].into() }]]),
+    ];
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        for (name, shard, commands) in cases {
+            println!("{name}");
+            for changes in commands {
+                world.propose(shard, 1, &changes).await;
+            }
+            world.assert_works().await;
+        }
+        world.restart(&[1, 2, 3], SimDisk::after_kill).await;
+        sleep(3000).await;
+        world.assert_works().await;
+    });
+}
+
+#[test]
+fn a_leader_takes_records_for_a_topic_that_was_just_deleted() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let catalog_len = world.node(1).catalog.len();
+        world.node(1).change(delete("orders", ORDERS)).await.unwrap();
+        sleep(1000).await;
+        // Otherwise the sender would repeat this command, and its other records would wait behind it.
+        assert!(world.propose(2, catalog_len, &[append(ORDERS, 0)]).await.is_some());
+        assert!(world.propose(2, catalog_len, &[Change::ForgetTopic { topic_id: ORDERS }]).await.is_some());
+    });
+}
+
+#[test]
+fn a_leader_whose_catalog_has_failed_is_replaced() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        assert!(world.node(2).shard(1).unwrap().raft.is_leader());
+        // Broker 2 cannot create the topic, whose partition 0 belongs to shard 1.
+        world.disk(2).root().create("news").unwrap();
+        world.node(1).change(create("news", 3)).await.unwrap();
+        world.append_to_all("news", 1).await;
+        assert!(world.node(2).main().check().is_err());
+    });
+}
+
+#[test]
+fn a_leader_that_cannot_reach_the_catalog_takes_records() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        // Its partition 0 belongs to shard 1.
+        world.node(1).change(create("news", 3)).await.unwrap();
+        assert!(world.node(1).main().raft.is_leader() && world.node(2).shard(1).unwrap().raft.is_leader());
+        world.net.0.lock().cut.extend([("1".into(), "2".into()), ("2".into(), "1".into())]);
+        world.node(3).change(create("more", 8)).await.unwrap();
+        let news = world.servers.lock()[&3].broker.topic("news").unwrap();
+        news.partition_here(0).unwrap().append([Record::new("42")]).await.unwrap();
+    });
 }
