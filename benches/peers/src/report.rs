@@ -89,8 +89,8 @@ fn compare(figures: &Figures) -> impl Iterator<Item = Comparison<'_>> {
 fn short(value: f64) -> String {
     match value {
         ..0.095 => format!("{value:.3}"),
-        ..0.95 => format!("{value:.2}"),
-        ..9.5 => format!("{value:.1}"),
+        ..0.995 => format!("{value:.2}"),
+        ..9.95 => format!("{value:.1}"),
         _ => format!("{value:.0}"),
     }
 }
