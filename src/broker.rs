@@ -345,14 +345,18 @@ type Topics = BTreeMap<String, Option<Topic>>;
 struct Reservation<'a> {
     inner: &'a Inner,
     name: &'a str,
+    /// The topic that has this name afterwards.
+    created: Option<Topic>,
 }
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         let mut topics = self.inner.topics.lock();
-        if matches!(topics.get(self.name), Some(None)) {
-            topics.remove(self.name);
-        }
+        // Only here is the name released. As soon as others see the topic, one of them may reserve the name to delete it.
+        match self.created.take() {
+            Some(topic) => topics.insert(self.name.to_owned(), Some(topic)),
+            None => topics.remove(self.name),
+        };
         self.inner.released.notify_all();
     }
 }
@@ -712,7 +716,7 @@ impl Broker {
 
     fn reserve<'a>(&'a self, name: &'a str, mut topics: MutexGuard<'_, Topics>) -> Reservation<'a> {
         topics.insert(name.to_owned(), None);
-        Reservation { inner: &self.inner, name }
+        Reservation { inner: &self.inner, name, created: None }
     }
 
     /// Finds a topic. One that is being created or deleted counts as missing.
@@ -738,7 +742,7 @@ impl Broker {
         if self.find_locked(name, &mut topics)?.is_some() {
             bail!(AlreadyExists, "there is a topic {name}");
         }
-        let _reservation = self.reserve(name, topics);
+        let mut reservation = self.reserve(name, topics);
         let names = self.inner.shared.with_files(|| self.inner.directory.names())?;
         if names.iter().any(|other| other == name) && self.inner.directory.open_directory(name).is_err() {
             bail!(InvalidInput, "{name} is a file, and no topic");
@@ -751,9 +755,8 @@ impl Broker {
         if topic.as_ref().is_err_and(|error| error.kind() != ErrorKind::InvalidInput && !is_gone()) {
             self.inner.has_unsure_topic.store(true, Relaxed);
         }
-        let topic = topic?;
-        self.inner.topics.lock().insert(name.to_owned(), Some(topic.clone()));
-        Ok(topic)
+        reservation.created = topic.as_ref().ok().cloned();
+        topic
     }
 }
 
