@@ -390,8 +390,8 @@ impl Producer {
             drop(state);
             Unflushed { open, on_its_way, records }
         });
-        let unflushed = Mutex::new(unflushed.collect());
-        Receipt::pending(Arc::new(Flush { producer: self.inner.clone(), unflushed }), 0).into_flush(Arc::default())
+        let unflushed = Mutex::new(Ok(unflushed.collect()));
+        Receipt::pending(Arc::new(Flush { producer: self.inner.clone(), unflushed }), 0)
     }
 
     /// Flushes the producer, waits for the result, and drops this handle.
@@ -462,8 +462,8 @@ impl TopicBatches {
 /// A flush that is not finished.
 struct Flush {
     producer: Arc<Inner>,
-    /// The partitions that are left.
-    unflushed: Mutex<Vec<Unflushed>>,
+    /// The partitions that are left, or the error that has ended the flush.
+    unflushed: Mutex<Result<Vec<Unflushed>>>,
 }
 
 /// A partition that is being flushed.
@@ -478,7 +478,8 @@ struct Unflushed {
 impl Pending<()> for Flush {
     /// Returns the first error, and leaves the others to the next flush.
     fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<()>> {
-        let mut unflushed = self.unflushed.lock();
+        let mut result = self.unflushed.lock();
+        let unflushed = result.as_mut().map_err(|error| error.clone())?;
         while let Some(Unflushed { open, on_its_way, records }) = unflushed.last() {
             if !on_its_way.as_ref().is_none_or(|batch| batch.has_result.wait(1, waker)) {
                 return Ok(None);
@@ -490,10 +491,14 @@ impl Pending<()> for Flush {
                 // It can store nothing any more. One that has failed can be reopened, and may bring its records back.
                 self.producer.partitions.lock().forget(|other| Arc::ptr_eq(other, open));
             }
-            if !is_done? {
-                return Ok(None);
+            match is_done {
+                Ok(true) => drop(unflushed.pop()),
+                Ok(false) => return Ok(None),
+                Err(error) => {
+                    *result = Err(error.clone());
+                    return Err(error);
+                }
             }
-            unflushed.pop();
         }
         Ok(Some(()))
     }

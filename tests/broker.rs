@@ -895,3 +895,13 @@ fn a_copy_of_a_topic_is_another_topic() {
     broker.delete_topic("copy").unwrap();
     assert_eq!(consumer.committed(("t", 0)).unwrap().map(|committed| committed.offset), Some(1));
 }
+
+#[test]
+fn a_flush_returns_its_error_to_all_that_ask() {
+    let (broker, topic) = topic(1);
+    let producer = broker.producer().linger(SECOND).durability(Durability::Written).build().unwrap();
+    producer.send(&topic, Record::new("x")).unwrap();
+    topic.partition(0).unwrap().close().unwrap();
+    let flush = producer.flush();
+    (0..2).for_each(|_| assert_eq!(kind(flush.wait_timeout(Duration::ZERO)), ErrorKind::Closed));
+}
