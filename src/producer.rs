@@ -351,7 +351,8 @@ impl Producer {
             _ => partitions.open(topic, partition, options)?,
         };
         drop(partitions);
-        open.push(&record, batch_bytes)
+        // A partition does not know whether it was closed or its topic was deleted.
+        open.push(&record, batch_bytes).map_err(|error| topic.check().err().unwrap_or(error))
     }
 
     /// Begins to store everything that was sent before this call.
@@ -609,6 +610,8 @@ impl OpenBatch {
                     return Ok(self.log.receipt(self.durability(), records));
                 }
             }
+            // Under the lock: a batch that is over may have been replaced, and no flush would find this record.
+            self.log.check_not_closed()?;
             let len = state.batch.framed_len();
             if state.sent.is_none() || (len < batch_bytes && len + record_len <= len_max) {
                 break state;

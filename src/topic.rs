@@ -525,7 +525,7 @@ impl Topic {
     }
 
     /// Fails if the topic was deleted or closed.
-    fn check(&self) -> Result<()> {
+    pub(crate) fn check(&self) -> Result<()> {
         self.inner.gone.get().cloned().map_or(Ok(()), Err)
     }
 

@@ -897,6 +897,19 @@ fn a_copy_of_a_topic_is_another_topic() {
 }
 
 #[test]
+fn no_record_begins_to_linger_for_a_partition_that_is_gone() {
+    let (broker, topic) = topic(2);
+    let producer = broker.producer().linger(SECOND).build().unwrap();
+    let send = |partition| producer.send((&topic, partition), Record::new("x"));
+    let receipts = [send(0).unwrap(), send(1).unwrap()];
+    topic.partition(0).unwrap().close().unwrap();
+    assert_eq!(kind(send(0)), ErrorKind::Closed);
+    broker.delete_topic("t").unwrap();
+    assert_eq!(kind(send(1)), ErrorKind::NotFound);
+    assert!(receipts.into_iter().all(|receipt| receipt.wait().is_err()));
+}
+
+#[test]
 fn a_flush_returns_its_error_to_all_that_ask() {
     let (broker, topic) = topic(1);
     let producer = broker.producer().linger(SECOND).durability(Durability::Written).build().unwrap();

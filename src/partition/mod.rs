@@ -431,6 +431,12 @@ impl Partition {
         self.inner.check().is_err_and(|error| error.kind() == ErrorKind::Closed)
     }
 
+    /// Fails if the partition was closed or deleted. In a cluster, the other brokers say whether it takes records.
+    #[inline]
+    pub(crate) fn check_not_closed(&self) -> Result<()> {
+        if self.is_closed() && !self.is_replicated() { self.inner.check() } else { Ok(()) }
+    }
+
     /// Whether the partition takes no more records: it is closed, or a write has failed.
     pub(crate) fn has_failed(&self) -> bool {
         self.inner.has_failed()
