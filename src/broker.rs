@@ -38,6 +38,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::task::Waker;
 use std::time::Duration;
 
 const OFFSETS_SEGMENT_BYTES_MAX: u64 = 256 << 10;
@@ -583,10 +584,13 @@ impl Broker {
             return self.delete_on_all(&self.topic(name)?);
         }
         let topic_id = self.remove_topic(name)?;
-        let offsets = &self.loaded_groups()?.offsets;
-        // A copy of the directory has the same id.
-        let forgotten = offsets.forget(|_, _, topic| topic == (name, topic_id));
-        if forgotten.is_empty() { Ok(()) } else { offsets.store(forgotten).map(drop) }
+        let forgotten = self.loaded_groups().and_then(|Groups { offsets, .. }| {
+            // A copy of the directory has the same id.
+            let keys = offsets.forget(|_, _, topic| topic == (name, topic_id));
+            if keys.is_empty() { Ok(()) } else { offsets.store(keys).map(drop) }
+        });
+        // The topic is gone, also if the broker was closed since. Offsets that are left fit no other topic.
+        unless(ErrorKind::Closed, forgotten).map(drop)
     }
 
     /// Deletes a topic, but not what groups have committed for it. Returns its id.
@@ -596,9 +600,12 @@ impl Broker {
         let topic = self.find_locked(name, &mut topics)?.ok_or_else(|| no_topic(name))?;
         let reservation = self.reserve(name, topics);
         // The members of groups hear of it before they could get errors.
-        self.update_groups();
+        let members = self.update_groups_silently();
         let deleted = topic.delete(&*self.inner.directory);
         drop(reservation);
+        // Only now, because a waker may need the name.
+        members.into_iter().for_each(Waker::wake);
+        topic.open_partitions().iter().for_each(|(_, partition)| partition.wake_all());
         // After an error, the topic may still exist, and the members go on.
         deleted.inspect_err(|_| self.update_groups())?;
         Ok(topic.id())
@@ -857,10 +864,13 @@ impl Broker {
 
     /// Tells the groups that topics have changed.
     fn update_groups(&self) {
+        self.update_groups_silently().into_iter().for_each(Waker::wake);
+    }
+
+    /// Like [`Broker::update_groups`], but the caller has to wake the members.
+    fn update_groups_silently(&self) -> Vec<Waker> {
         // A closed broker finds no topics, but they are not deleted.
-        if self.check().is_ok() {
-            self.inner.groups.update_topics(&|name| self.topic_facts(name));
-        }
+        self.check().map_or(Vec::new(), |()| self.inner.groups.update_topics(&|name| self.topic_facts(name)))
     }
 
     /// Fails if the broker was closed, or in a forked child.

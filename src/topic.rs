@@ -499,10 +499,10 @@ impl Topic {
         self.inner.partition_count.store(self.options().partitions, Ordering::Release);
     }
 
-    /// Deletes the topic. Everybody who still uses it gets errors.
+    /// Deletes the topic. Everybody who still uses it gets errors. The caller has to wake those that wait for its partitions.
     pub(crate) fn delete(&self, parent: &dyn Directory) -> Result<()> {
         let error = error!(NotFound, "topic {} was deleted", self.inner.name);
-        self.leave(error).iter().for_each(Partition::abandon);
+        self.leave(error).iter().for_each(Partition::abandon_silently);
         // If the settings are being changed, that ends first: the next topic of this name has its files in the same place.
         let _changing = self.inner.changing.lock();
         let unnamed = unnamed(self.inner.id);

@@ -896,6 +896,31 @@ fn a_copy_of_a_topic_is_another_topic() {
     assert_eq!(consumer.committed(("t", 0)).unwrap().map(|committed| committed.offset), Some(1));
 }
 
+/// Some executors run a task in the thread that wakes it.
+#[test]
+fn a_waker_can_use_the_broker_when_its_topic_is_deleted() {
+    struct Closing(Broker);
+    impl Wake for Closing {
+        fn wake(self: Arc<Self>) {
+            assert_eq!(kind(self.0.topic("t")), ErrorKind::NotFound);
+            self.0.close().unwrap();
+        }
+    }
+    for is_member in [false, true] {
+        let (broker, _) = topic(1);
+        let options =
+            if is_member { broker.consumer().group("g").subscribe(["t"]) } else { broker.consumer().assign([("t", 0)]) };
+        let mut consumer = options.build().unwrap();
+        let waker = Waker::from(Arc::new(Closing(broker.clone())));
+        assert!(consumer.poll_recv(&mut Context::from_waker(&waker)).is_pending());
+        let (sender, deleted) = std::sync::mpsc::channel();
+        let deleting = broker.clone();
+        thread::spawn(move || sender.send(deleting.delete_topic("t")));
+        deleted.recv_timeout(20 * SECOND).expect("the waker does not wait for its own thread").unwrap();
+        assert_eq!(kind(broker.topics()), ErrorKind::Closed);
+    }
+}
+
 #[test]
 fn no_record_begins_to_linger_for_a_partition_that_is_gone() {
     let (broker, topic) = topic(2);

@@ -192,15 +192,18 @@ impl Groups {
         Ok(group)
     }
 
-    /// Tells the members of all groups that topics were created, changed or deleted.
-    pub(crate) fn update_topics(&self, facts_of: FactsOf<'_>) {
+    /// Tells the members of all groups that topics were created, changed or deleted. The caller has to call the wakers that this returns.
+    pub(crate) fn update_topics(&self, facts_of: FactsOf<'_>) -> Vec<Waker> {
         let groups: Vec<_> = self.live.lock().values().cloned().collect();
+        let mut wakers = Vec::new();
         for group in groups {
             group.with(|members, _| {
                 members.update_topics(facts_of);
                 members.call_choosers();
+                wakers.append(&mut members.wakers);
             });
         }
+        wakers
     }
 
     /// The names of the groups that have members, or have committed something.

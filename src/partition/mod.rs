@@ -689,12 +689,21 @@ impl Partition {
 
     /// Lets all later calls fail, because the files will be removed.
     pub(crate) fn abandon(&self) {
+        self.abandon_silently();
+        self.wake_all();
+    }
+
+    /// Like [`Partition::abandon`], but [`Partition::wake_all`] has to follow.
+    pub(crate) fn abandon_silently(&self) {
         let inner = &*self.inner;
-        let upkeep = inner.turn(inner.upkeep.lock());
+        let _upkeep = inner.turn(inner.upkeep.lock());
         inner.stop(error!(Closed, "the partition was closed or deleted"));
         inner.writer.lock().close(&inner.shared);
-        drop(upkeep);
-        inner.wake_all();
+    }
+
+    /// Calls the wakers of all that wait for this partition.
+    pub(crate) fn wake_all(&self) {
+        self.inner.wake_all();
     }
 
     /// What the last `open`, `reopen` or `truncate` has found and removed.
