@@ -561,8 +561,14 @@ impl Broker {
         if self.is_replicated() {
             return self.alter_on_all(&topic, change);
         }
-        topic.alter(change, |added| self.loaded_groups()?.offsets.add_partitions(&name.into(), topic.id(), added))?;
-        self.update_groups();
+        let add_to_groups = |added| self.loaded_groups()?.offsets.add_partitions(&name.into(), topic.id(), added);
+        let added = topic.alter(change, add_to_groups)?;
+        let members = self.update_groups_silently();
+        if !added.is_empty() {
+            // Until now, a group could begin without the new partitions. Its members should find these offsets.
+            let _ = add_to_groups(added);
+        }
+        members.into_iter().for_each(Waker::wake);
         Ok(())
     }
 

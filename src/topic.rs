@@ -459,12 +459,12 @@ impl Topic {
     }
 
     /// Changes the settings. They survive a power cut when this returns. `before_growth` is called before partitions are added, and once
-    /// more when the settings are stored.
+    /// more when the settings are stored. Returns the new partitions.
     pub(crate) fn alter(
         &self,
         change: impl FnOnce(TopicOptions) -> TopicOptions,
         before_growth: impl Fn(Range<u32>) -> Result<()>,
-    ) -> Result<()> {
+    ) -> Result<Range<u32>> {
         let inner = &*self.inner;
         let _changing = inner.changing.lock();
         // A new topic may have the name.
@@ -487,7 +487,7 @@ impl Topic {
             let _ = before_growth(old..new.partitions);
         }
         self.set_options(new);
-        Ok(())
+        Ok(old..new.partitions)
     }
 
     /// Changes the settings, and lets the partitions use them.

@@ -816,3 +816,27 @@ fn a_waker_that_panics_leaves_no_other_member_asleep() {
     world.broker.alter_topic("t", |options| options.partitions(4)).unwrap();
     assert!(flag.0.load(Ordering::Relaxed), "it does not hear of its new partition");
 }
+
+/// The new partition must be read from its first record on, whenever the group has begun with the old one.
+#[test]
+fn a_group_that_begins_while_a_partition_is_added_misses_nothing() {
+    let world = World::new();
+    let topic = world.topic("t", 1);
+    append(&topic, 0, 1);
+    world.broker.reset_group_offsets("first", [(("t", 0), StartAt::Latest)]).unwrap();
+    let (broker, growing, count) = (world.broker.clone(), topic.clone(), AtomicU64::new(0));
+    world.disk.on_sync(move || {
+        if growing.partition_count() == 1 {
+            let group = format!("g{}", count.fetch_add(1, Ordering::Relaxed));
+            drop(broker.consumer().group(group).assign([("t", 0)]).start_at(StartAt::Latest).build().unwrap().commit());
+        }
+    });
+    world.broker.alter_topic("t", |options| options.partitions(2)).unwrap();
+    append(&topic, 1, 1);
+    let groups = world.broker.groups().unwrap();
+    assert!(groups.len() > 3, "{groups:?}");
+    for group in groups {
+        let mut member = world.member("t").group(group.as_str()).start_at(StartAt::Latest).build().unwrap();
+        assert_eq!(member.poll(NOW).unwrap().len(), 1, "{group}");
+    }
+}
