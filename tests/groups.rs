@@ -840,3 +840,42 @@ fn a_group_that_begins_while_a_partition_is_added_misses_nothing() {
         assert_eq!(member.poll(NOW).unwrap().len(), 1, "{group}");
     }
 }
+
+#[test]
+fn a_member_that_commits_gets_no_error_while_its_topic_is_deleted() {
+    let world = World::new();
+    let mut member = world.member("t").poll_records_max(1).auto_commit_every(NOW).build().unwrap();
+    let deleting = std::thread::spawn(move || {
+        for _ in 0..300 {
+            append(&world.topic("t", 1), 0, 1000);
+            while world.committed("t", 0).is_none() {
+                std::thread::yield_now();
+            }
+            world.broker.delete_topic("t").unwrap();
+        }
+    });
+    while !deleting.is_finished() {
+        member.poll(NOW).unwrap();
+    }
+    deleting.join().unwrap();
+}
+
+#[test]
+fn a_member_gets_no_error_if_its_topic_is_deleted_before_it_reads() {
+    let world = World::new();
+    let topic = world.topic("t", 1);
+    append(&topic, 0, 1);
+    let mut member = world.member("t").poll_records_max(1).auto_commit_every(NOW).build().unwrap();
+    assert_eq!(member.poll(NOW).unwrap().len(), 1);
+    // The next poll asks the group, creates the log for its commit, and then reads.
+    let (log, (sender, syncs)) = (topic.partition(0).unwrap(), std::sync::mpsc::channel());
+    world.disk.on_sync(move || {
+        let _ = sender.send(());
+        while log.recovery_report().is_ok() {
+            std::thread::yield_now();
+        }
+    });
+    let deleting = std::thread::spawn(move || syncs.recv_timeout(20 * SECOND).map(|()| world.broker.delete_topic("t")));
+    assert!(member.poll(NOW).unwrap().is_empty());
+    deleting.join().unwrap().unwrap().unwrap();
+}

@@ -65,6 +65,12 @@ impl Assigned {
         self.log.as_ref().is_some_and(|log| !log.is_replicated() && (self.position > log.log_end_offset() || log.is_closed()))
     }
 
+    /// Whether the group knows that the topic was deleted. The member loses the partition with its next poll, and gets no error.
+    pub(super) fn is_deleted(&self) -> bool {
+        let check = |owner| self.signal.sleeper.with_member(|members, _, now| members.check_owner(&self.partition, owner, now));
+        self.owner.and_then(check).is_some_and(|owned| owned.is_err_and(|error| error.kind() == ErrorKind::NotFound))
+    }
+
     /// Whether it is worth reading. Partitions with nothing new cost next to nothing.
     pub(super) fn may_have_records(&mut self) -> bool {
         self.is_idle &= !self.signal.take();

@@ -224,6 +224,7 @@ impl Consumer {
                     assigned.forget_log();
                     turns.push_back((index, bytes_max));
                 }
+                Err(_) if assigned.is_deleted() => {}
                 // The records first. The next poll begins here, and returns the error.
                 Err(_) if !records.is_empty() => break,
                 Err(error) => {
@@ -579,12 +580,18 @@ impl Consumer {
         self.options.broker.check()?;
         // If a log was truncated or deleted, the next poll says so. The others are committed all the same.
         let is_wanted = |assigned: &Assigned| is_wanted(assigned) && assigned.log.is_some() && !assigned.is_cut();
-        let wanted: Vec<_> = (0..self.partitions.len()).filter(|index| is_wanted(&self.partitions[*index])).collect();
+        let mut wanted: Vec<_> = (0..self.partitions.len()).filter(|index| is_wanted(&self.partitions[*index])).collect();
         if wanted.is_empty() {
             return Ok(Receipt::done(Ok(())));
         }
         let position = |index: &usize| (self.partitions[*index].partition.clone(), self.partitions[*index].position.into());
-        let keys = self.note_commits(wanted.iter().map(position).collect())?;
+        let keys = loop {
+            match self.note_commits(wanted.iter().map(position).collect()) {
+                // A topic was deleted just now.
+                Err(_) if wanted.extract_if(.., |index| self.partitions[*index].is_deleted()).count() > 0 => {}
+                keys => break keys?,
+            }
+        };
         // Also if it cannot be stored now: it counts, and the next commit stores it.
         wanted.into_iter().for_each(|index| self.partitions[index].committed = Some(self.partitions[index].position));
         self.options.broker.store_commits(keys)
