@@ -879,3 +879,15 @@ fn a_member_gets_no_error_if_its_topic_is_deleted_before_it_reads() {
     assert!(member.poll(NOW).unwrap().is_empty());
     deleting.join().unwrap().unwrap().unwrap();
 }
+
+#[test]
+fn a_seek_is_committed_automatically_after_a_commit_by_hand() {
+    let world = World::new();
+    append(&world.topic("t", 1), 0, 10);
+    let mut member = world.member("t").auto_commit_every(SECOND).build().unwrap();
+    assert_eq!(member.poll(NOW).unwrap().len(), 10);
+    member.commit().wait().unwrap();
+    member.seek(("t", 0), 0).unwrap();
+    member.close().unwrap();
+    assert_eq!(world.committed("t", 0), Some(0));
+}

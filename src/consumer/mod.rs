@@ -399,7 +399,9 @@ impl Consumer {
     pub fn seek(&mut self, partition: impl Into<TopicPartition>, start: impl Into<StartAt>) -> Result<()> {
         self.options.broker.check_process()?;
         let index = self.find(&partition.into())?;
-        self.partitions[index].seek(start.into())
+        self.partitions[index].seek(start.into())?;
+        self.partitions[index].was_moved = true;
+        Ok(())
     }
 
     /// Stops returning records of a partition until [`resume`](Self::resume) is called.
@@ -593,7 +595,10 @@ impl Consumer {
             }
         };
         // Also if it cannot be stored now: it counts, and the next commit stores it.
-        wanted.into_iter().for_each(|index| self.partitions[index].committed = Some(self.partitions[index].position));
+        for index in wanted {
+            let assigned = &mut self.partitions[index];
+            (assigned.committed, assigned.was_moved) = (Some(assigned.position), false);
+        }
         self.options.broker.store_commits(keys)
     }
 
