@@ -880,6 +880,22 @@ fn a_member_gets_no_error_if_its_topic_is_deleted_before_it_reads() {
     deleting.join().unwrap().unwrap().unwrap();
 }
 
+/// A job runs once a day, and has nothing new to read.
+#[test]
+fn a_commit_of_the_same_offset_keeps_a_group() {
+    let mut world = World::new();
+    append(&world.topic("t", 1), 0, 5);
+    for day in 0..10 {
+        // So the log says how long `g` was without members, before `g` commits.
+        world.broker.reset_group_offsets("other", [(("t", 0), day % 5)]).unwrap();
+        world.pass(NOW);
+        assert_eq!(world.committed("t", 0), (day > 0).then_some(5), "day {day}");
+        world.broker.reset_group_offsets("g", [(("t", 0), 5)]).unwrap();
+        world.clock.advance(DAY);
+        world = World::on(world.disk.after_power_cut(), world.clock.clone());
+    }
+}
+
 #[test]
 fn a_seek_is_committed_automatically_after_a_commit_by_hand() {
     let world = World::new();
