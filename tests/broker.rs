@@ -943,3 +943,21 @@ fn a_flush_returns_its_error_to_all_that_ask() {
     let flush = producer.flush();
     (0..2).for_each(|_| assert_eq!(kind(flush.wait_timeout(Duration::ZERO)), ErrorKind::Closed));
 }
+
+#[test]
+fn a_closed_partition_keeps_its_space() {
+    let broker = Broker::options().maintenance(Maintenance::Manual).disk_bytes_max(200_000).open_in_memory().unwrap();
+    let topic = broker.create_topic("t", TopicOptions::new().partitions(2).segment_bytes_max(16 << 10)).unwrap();
+    let fill = |partition, count| {
+        let log = topic.partition(partition).unwrap();
+        (0..count).take_while(|_| log.append([Record::new(&[7; 1000])]).wait().is_ok()).count()
+    };
+    assert_eq!(fill(0, 80), 80);
+    let closed = topic.partition(0).unwrap();
+    closed.close().unwrap();
+    // Its files count once, although there are two handles for them.
+    assert_eq!(fill(0, 20), 20);
+    topic.partition(0).unwrap().close().unwrap();
+    let count = fill(1, 1000);
+    assert!((40..100).contains(&count), "there was room for {count} more records");
+}

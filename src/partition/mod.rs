@@ -239,7 +239,8 @@ impl Partition {
         shared: &Arc<Shared>,
     ) -> Result<Self> {
         let state = StateFile::read(directory.clone())?;
-        let upkeep = Upkeep { state, damage: None, compact_at: Duration::ZERO, report: RecoveryReport::default() };
+        let upkeep =
+            Upkeep { state, damage: None, compact_at: Duration::ZERO, report: RecoveryReport::default(), is_abandoned: false };
         let clock = &shared.schedule.clock;
         let (now, time_of_day) = (clock.now(), clock.timestamp());
         let last = upkeep.state.synced.map(|synced| (synced.time, synced.time_of_day));
@@ -696,7 +697,8 @@ impl Partition {
     /// Like [`Partition::abandon`], but [`Partition::wake_all`] has to follow.
     pub(crate) fn abandon_silently(&self) {
         let inner = &*self.inner;
-        let _upkeep = inner.turn(inner.upkeep.lock());
+        let mut upkeep = inner.turn(inner.upkeep.lock());
+        upkeep.is_abandoned = true;
         inner.stop(error!(Closed, "the partition was closed or deleted"));
         inner.writer.lock().close(&inner.shared);
     }

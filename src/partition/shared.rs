@@ -198,10 +198,11 @@ impl Shared {
         let (before, mut taken) = (self.disk_bytes.load(Relaxed), 0);
         for partition in self.partitions() {
             // Nothing is deleted meanwhile.
-            let _upkeep = partition.turn(partition.upkeep.lock());
+            let upkeep = partition.turn(partition.upkeep.lock());
             // Whoever has counted space before has taken it when this lock is free.
             drop(partition.writer.lock());
-            if partition.check_open().is_ok() {
+            // One that was only closed still has its files.
+            if !upkeep.is_abandoned && self.check().is_ok() {
                 taken += partition.all_facts().iter().flatten().map(|segment| segment.bytes).sum::<u64>();
             }
         }

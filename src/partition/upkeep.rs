@@ -30,6 +30,8 @@ pub(super) struct Upkeep {
     /// A compaction has failed, and is tried again at this time.
     pub(super) compact_at: Duration,
     pub(super) report: RecoveryReport,
+    /// The files are being removed, or another handle is about to open them.
+    pub(super) is_abandoned: bool,
 }
 
 /// Batches that a sync brings to the disk.
