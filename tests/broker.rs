@@ -961,3 +961,21 @@ fn a_closed_partition_keeps_its_space() {
     let count = fill(1, 1000);
     assert!((40..100).contains(&count), "there was room for {count} more records");
 }
+
+#[test]
+fn a_partition_that_was_truncated_comes_to_rest_again() {
+    let clock = clock();
+    let broker = open_with(&SimDisk::new(1), &clock).unwrap();
+    let log = broker.create_topic("t", TopicOptions::new()).unwrap().partition(0).unwrap();
+    let is_open_later = || {
+        for _ in 0..3 {
+            clock.advance(20 * SECOND);
+            broker.maintain();
+        }
+        log.stats().unwrap().is_open
+    };
+    (0..2).for_each(|_| drop(log.append([Record::new("x")])));
+    assert!(!is_open_later());
+    log.truncate(1).unwrap();
+    assert!(!is_open_later());
+}

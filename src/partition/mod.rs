@@ -559,6 +559,9 @@ impl Partition {
         drop(locks);
         drop(upkeep);
         inner.wake_all();
+        // Otherwise the last file would stay open.
+        inner.note_use();
+        inner.schedule(SYNC_DELAY);
         Ok(cut_at)
     }
 
