@@ -1112,3 +1112,28 @@ fn a_system_without_files_is_an_error() {
     log.append([Record::new("a")]).wait().unwrap();
     assert_eq!(log.verify().unwrap(), []);
 }
+
+#[test]
+fn a_receipt_says_what_closing_has_made_of_its_record() {
+    let disk = SimDisk::new(1);
+    let log = Partition::options().clock(Clock::manual(Timestamp::from_millis(0))).open_in(disk.root()).unwrap();
+    log.append([Record::new("first")]).wait().unwrap();
+    let (other, last, (sender, answers)) = (log.clone(), std::sync::Mutex::new(None), crossbeam_channel::unbounded());
+    // An append comes during each sync, until the partition takes no more. Then somebody asks for the last one.
+    disk.on_sync(move || {
+        let receipt = other.append([Record::new("late")]);
+        let mut last = last.lock().unwrap();
+        if other.poll_readable(u64::MAX, Durability::Written, std::task::Waker::noop()).is_ok() {
+            *last = Some(receipt);
+        } else if let Some(receipt) = last.take() {
+            sender.send((receipt.wait_timeout(Duration::ZERO), receipt)).unwrap();
+        }
+    });
+    drop(log.append([Record::new("second")]));
+    // It reports the appends that were refused.
+    let _ = log.close();
+    let (meanwhile, receipt) = answers.try_recv().unwrap();
+    assert_eq!(meanwhile.unwrap(), None);
+    let stored = receipt.wait().unwrap();
+    assert_eq!(options().open_in(disk.after_power_cut().root()).unwrap().log_end_offset(), stored.next_offset());
+}

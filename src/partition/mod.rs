@@ -119,6 +119,8 @@ pub(crate) struct Inner {
     /// The offset that the next record gets.
     end: Watermark,
     is_stopped: AtomicBool,
+    /// It takes no more records, but its last sync is not over.
+    is_closing: AtomicBool,
     /// Why nothing is written any more: the partition was closed, or a write has failed. After a failed sync, the page cache may differ from
     /// the disk.
     stopped: Mutex<Option<Error>>,
@@ -265,6 +267,7 @@ impl Partition {
             durable: Watermark::default(),
             end: Watermark::default(),
             is_stopped: AtomicBool::new(false),
+            is_closing: AtomicBool::new(false),
             stopped: Mutex::new(None),
             first_error: FirstError::default(),
             unflushed: Mutex::default(),
@@ -671,6 +674,7 @@ impl Partition {
         if synced.as_ref().is_err_and(|error| error.kind() == ErrorKind::Closed) {
             return synced;
         }
+        inner.is_closing.store(true, Ordering::SeqCst);
         inner.stop(error!(Closed, "the partition was closed"));
         let result = synced.and_then(|()| inner.rest(&mut upkeep)).map(|()| inner.note_time(&mut upkeep, 1));
         // After an error, the last files are still open.
@@ -679,6 +683,7 @@ impl Partition {
             // Producers and commits that have this handle do not hear what the next open finds.
             inner.cuts.write().add(inner.durable.get());
         }
+        inner.is_closing.store(false, Ordering::SeqCst);
         drop(upkeep);
         inner.wake_all();
         if let Some(lock) = inner.shared.lock.as_ref().filter(|_| inner.id.topic.is_empty()) {
@@ -816,6 +821,8 @@ impl Inner {
     fn outcome(&self, records: &Appended) -> Option<Result<()>> {
         // No truncation runs meanwhile.
         let cuts = self.cuts.read();
+        // Before the durable end, which grows until closing is over.
+        let failure = self.check().err().filter(|_| !self.is_closing.load(Ordering::SeqCst));
         match cuts.since(records.truncations) {
             Some(cut) if cut < records.next_offset => {
                 // If it was closed after a failure, they may still be there.
@@ -825,7 +832,7 @@ impl Inner {
                 )
             }
             _ if self.durable.get() >= records.next_offset => Some(Ok(())),
-            _ => self.check().err().map(Err),
+            _ => failure.map(Err),
         }
     }
 
