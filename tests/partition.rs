@@ -1137,3 +1137,24 @@ fn a_receipt_says_what_closing_has_made_of_its_record() {
     let stored = receipt.wait().unwrap();
     assert_eq!(options().open_in(disk.after_power_cut().root()).unwrap().log_end_offset(), stored.next_offset());
 }
+
+#[test]
+fn lookups_work_beside_deletion_and_truncation() {
+    let log = options().open_in(SimDisk::new(1).root()).unwrap();
+    let change = || {
+        for _ in 0..300 {
+            (0..10).for_each(|_| drop(log.append([Record::new(&[7; 1900])])));
+            let end = log.truncate(log.log_end_offset() - 2).unwrap();
+            log.delete_records(end - 1).unwrap();
+        }
+    };
+    log.append([Record::new("first")]).wait().unwrap();
+    std::thread::scope(|scope| {
+        let changing = scope.spawn(change);
+        while !changing.is_finished() {
+            log.stats().expect("stats");
+            log.offset_for_time(Timestamp::from_millis(i64::MAX)).expect("offset_for_time");
+            log.last_record().expect("last_record").expect("the log is never empty");
+        }
+    });
+}

@@ -744,7 +744,7 @@ impl Partition {
     pub fn stats(&self) -> Result<PartitionStats> {
         let inner = &*self.inner;
         let look = || inner.refresh().and_then(|()| inner.all_facts().into_iter().collect::<Result<Vec<_>>>());
-        let facts = inner.look_again(look)?;
+        let facts = self.look_beside_changes(|| inner.look_again(look))?;
         // Open for reading, a log ends before damage. Its writer cannot open it.
         if self.is_read_only()
             && let Some(damage) = inner.upkeep.lock().damage.clone()

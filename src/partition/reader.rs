@@ -55,14 +55,27 @@ impl Partition {
     /// # Errors
     /// As for [`Partition::read`].
     pub fn last_record(&self) -> Result<Option<Records>> {
+        loop {
+            let start = self.inner.start();
+            let last = self.look_beside_changes(|| self.find_last())?;
+            // Otherwise what was the end has been deleted meanwhile, and there may be later records.
+            if last.is_some() || self.inner.start() == start {
+                return Ok(last);
+            }
+        }
+    }
+
+    fn find_last(&self) -> Result<Option<Records>> {
         // A reader at the last record syncs it if it has to be.
         let mut end = self.read(self.log_end_offset().saturating_sub(1)).visible_end()?;
         while end > self.inner.start() {
             let (_, base_offset) = self.inner.batch_at(end - 1)?;
             let from = base_offset.max(self.inner.start());
             let records = self.read(from).until(end).next().transpose()?;
-            if let Some(last) = records.as_ref().and_then(Records::last) {
-                return self.read(last.offset()).until(last.offset() + 1).next().transpose();
+            if let Some(last) = records.as_ref().and_then(Records::last)
+                && let Some(found) = self.read(last.offset()).until(last.offset() + 1).next()
+            {
+                return found.map(Some);
             }
             // Nothing is left of this batch.
             end = base_offset;
@@ -86,11 +99,21 @@ impl Partition {
     /// As for [`Partition::read`].
     #[doc(alias = "offsetsForTimes")]
     pub fn offset_for_time(&self, timestamp: Timestamp) -> Result<Option<u64>> {
-        loop {
+        self.look_beside_changes(|| {
             let start = self.log_start_offset();
-            match self.inner.look_again(|| self.inner.refresh().and_then(|()| self.find_time(start, timestamp))) {
-                // The records were deleted meanwhile.
-                Err(error) if error.kind() == ErrorKind::OutOfRange && self.inner.start() > start => {}
+            self.inner.look_again(|| self.inner.refresh().and_then(|()| self.find_time(start, timestamp)))
+        })
+    }
+
+    /// Calls `look` again if it has not found records that were deleted or truncated meanwhile.
+    pub(super) fn look_beside_changes<T>(&self, look: impl Fn() -> Result<T>) -> Result<T> {
+        self.check_process()?;
+        // A deletion moves the start first, and forgets the segments afterwards.
+        let changes = || (self.truncations(), self.inner.start(), self.inner.segments.lock().keys().next().copied());
+        loop {
+            let before = changes();
+            match look() {
+                Err(error) if [ErrorKind::OutOfRange, ErrorKind::Corrupt].contains(&error.kind()) && changes() != before => {}
                 result => return result,
             }
         }
