@@ -998,6 +998,8 @@ impl Inner {
                 return Err(error);
             }
             before = Some(state);
+            // What is known of the last segment may be wrong: a failed sync has lost its end, and the next writer has written other batches.
+            self.close_tails(&mut self.writer.lock());
         }
         look()
     }

@@ -331,7 +331,9 @@ impl Reader {
                 Some(records) => {
                     self.position = records.next_offset().unwrap_or(self.position);
                     if !records.is_empty() {
-                        (self.purges, *kept) = (purges, place);
+                        // What was read ahead may be lost if it is not on the disk. If another process writes, this one may not hear of that.
+                        let is_sure = inner.shared.lock.is_some() || segment.next_offset() <= inner.durable.get();
+                        (self.purges, *kept) = (purges, place.filter(|_| is_sure));
                         return Ok(Some(records));
                     }
                 }
@@ -563,20 +565,26 @@ mod tests {
     #[test]
     fn other_processes_forget_what_a_failed_sync_has_lost() -> Result<()> {
         let mut lost_count = 0;
-        for seed in 0..20 {
+        for seed in 0..60 {
             let disk = SimDisk::new(seed);
             let options = Partition::options().maintenance(Maintenance::Manual);
-            let log = options.clone().open_in(disk.root())?;
+            let mut log = options.clone().open_in(disk.root())?;
             log.append([Record::new("a")]).wait()?;
             log.append_with(Durability::Written, [Record::new(&[1; 600])]).wait()?;
-            let mut reader = options.open_with(disk.root(), None)?.read(0);
+            let mut reader = options.clone().open_with(disk.root(), None)?.read(0);
             assert_eq!(reader.next().expect("the first record is durable")?.len(), 1);
 
             disk.inject(Fault::new(Operation::Sync));
             log.flush().wait().unwrap_err();
-            log.reopen()?;
+            if seed % 2 == 0 {
+                log.reopen()?;
+            } else {
+                // A new writer does not know that anything is lost.
+                log.close().unwrap_err();
+                log = options.open_in(disk.root())?;
+            }
             lost_count += u32::from(log.log_end_offset() == 1);
-            log.append([Record::new(&[2; 600])]).wait()?;
+            log.append([Record::new(&vec![2; 300 * (1 + seed as usize % 3)])]).wait()?;
             let values =
                 |records: Result<Records>| records.map(|records| records.iter().map(|record| record.value()[0]).collect());
             let values = |reader: Reader| reader.map(values).collect::<Result<Vec<Vec<_>>>>();
