@@ -979,3 +979,17 @@ fn a_partition_that_was_truncated_comes_to_rest_again() {
     log.truncate(1).unwrap();
     assert!(!is_open_later());
 }
+
+#[test]
+fn a_reader_beside_the_writer_finds_files_that_were_never_synced() {
+    let place = TempDir::new();
+    let writer = BrokerOptions::new().maintenance(Maintenance::Manual).open(&*place).unwrap();
+    let log = writer.create_topic("t", TopicOptions::new().segment_bytes_max(4096)).unwrap().partition(0).unwrap();
+    log.append([Record::new("first")]).wait().unwrap();
+    let viewer = Broker::open_read_only(&*place).unwrap();
+    let seen = viewer.topic("t").unwrap().partition(0).unwrap();
+    for end in 2..12 {
+        log.append_with(Durability::Written, [Record::new(&[7; 1000])]).wait().unwrap();
+        assert_eq!((seen.log_end_offset(), seen.durable_offset()), (end, 1));
+    }
+}

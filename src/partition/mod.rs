@@ -939,7 +939,13 @@ impl Inner {
             if was_damaged {
                 writer.close(&self.shared);
             }
-            if let Some(last) = writer.tails.last().filter(|_| state.is_like(&upkeep.state)) {
+            // The writer begins a segment without changing the state.
+            let is_last = |segment: &Segment| {
+                let exists = |name| self.open_file(name).and_then(|file| Segment::open(file, name)).is_ok();
+                let next = segment.sequence.wrapping_add(1);
+                !exists(Name::New(next)) && !exists(Name::Tail(next))
+            };
+            if let Some(last) = writer.tails.last().filter(|last| state.is_like(&upkeep.state) && is_last(last)) {
                 // Nothing was synced meanwhile, but there may be more batches.
                 // The writer may be about to cut off the last ones.
                 last.scan(None, state.get().cut_at.unwrap_or(u64::MAX))?;
