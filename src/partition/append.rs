@@ -146,7 +146,8 @@ impl Partition {
     /// ```
     ///
     /// # Errors
-    /// `Conflict` if the log ends elsewhere. Otherwise as for [`Partition::append`].
+    /// `Conflict` if the log ends elsewhere. Otherwise as for [`Partition::append`]. Only the receipt says that the records were refused: `flush`
+    /// and `close` do not.
     pub fn append_if<'a>(&self, expected_end: u64, records: impl IntoIterator<Item = Record<'a>>) -> Receipt {
         let mut batch = Batch::new();
         records.into_iter().for_each(|record| batch.push(&record));

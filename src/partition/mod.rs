@@ -218,7 +218,8 @@ impl Partition {
     /// This takes no lock and changes nothing. Each call looks at what the writer has done meanwhile. By default, readers return only records
     /// that are on the disk. All methods that write fail with [`ReadOnly`](ErrorKind::ReadOnly).
     ///
-    /// If records are damaged, those before them can be read. Reading on fails with [`Corrupt`](ErrorKind::Corrupt).
+    /// If records are damaged, those before them can be read. Reading on fails with [`Corrupt`](ErrorKind::Corrupt). If the writer
+    /// truncates twice between two calls, readers fail with [`OutOfRange`](ErrorKind::OutOfRange), also those before the new end.
     ///
     #[doc = example!(path)]
     /// let (writer, viewer) = (Partition::open(&path)?, Partition::open_read_only(&path)?);
