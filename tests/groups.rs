@@ -907,3 +907,18 @@ fn a_seek_is_committed_automatically_after_a_commit_by_hand() {
     member.close().unwrap();
     assert_eq!(world.committed("t", 0), Some(0));
 }
+
+#[test]
+fn automatic_commits_keep_a_group_that_has_nothing_to_read() {
+    let mut world = World::new();
+    append(&world.topic("t", 1), 0, 5);
+    for day in 0..20 {
+        let mut consumer = world.broker.consumer().group("g").assign([("t", 0)]).auto_commit_every(SECOND).build().unwrap();
+        assert_eq!(consumer.poll(NOW).unwrap().len(), if day == 0 { 5 } else { 0 }, "day {day}");
+        consumer.close().unwrap();
+        world.clock.advance(DAY);
+        world = World::on(world.disk.after_power_cut(), world.clock.clone());
+        world.broker.groups().unwrap();
+        world.pass(NOW);
+    }
+}

@@ -573,6 +573,10 @@ impl Consumer {
         if self.options.broker.is_replicated() {
             return self.commit_on_all();
         }
+        if !self.options.broker.is_read_only() {
+            // Also if there is nothing new to commit.
+            group.offsets.renew(&group.name);
+        }
         // It is in the log already when this returns.
         self.commit_where(Assigned::is_behind).map(drop)
     }
