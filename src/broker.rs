@@ -556,7 +556,7 @@ impl Broker {
     #[doc(alias = "createPartitions")]
     #[doc(alias = "alterConfigs")]
     pub fn alter_topic(&self, name: &str, change: impl FnOnce(TopicOptions) -> TopicOptions) -> Result<()> {
-        self.inner.shared.check_writable()?;
+        self.check_writable()?;
         let topic = self.topic(name)?;
         if self.is_replicated() {
             return self.alter_on_all(&topic, change);
@@ -601,7 +601,7 @@ impl Broker {
 
     /// Deletes a topic, but not what groups have committed for it. Returns its id.
     fn remove_topic(&self, name: &str) -> Result<u128> {
-        self.inner.shared.check_writable()?;
+        self.check_writable()?;
         let mut topics = self.lock_topics_for(name)?;
         let topic = self.find_locked(name, &mut topics)?.ok_or_else(|| no_topic(name))?;
         let reservation = self.reserve(name, topics);
@@ -750,7 +750,7 @@ impl Broker {
 
     /// Creates a topic in the directory of this broker. The groups are not told.
     fn create_here(&self, name: &str, id: u128, options: TopicOptions, topics_max: usize) -> Result<Topic> {
-        self.inner.shared.check_writable()?;
+        self.check_writable()?;
         let mut topics = self.lock_topics_for(name)?;
         if self.find_locked(name, &mut topics)?.is_some() {
             bail!(AlreadyExists, "there is a topic {name}");
@@ -820,7 +820,7 @@ impl Broker {
     /// [`Broker::groups`].
     #[doc(alias = "deleteGroups")]
     pub fn delete_group(&self, name: &str) -> Result<()> {
-        self.inner.shared.check_writable()?;
+        self.check_writable()?;
         let groups = self.loaded_groups()?;
         let forget = || groups.offsets.forget(|other, _, _| **other == *name);
         let forgotten = groups.group(name)?.with(|members, _| members.check_empty(name).map(|()| forget()))?;
@@ -884,6 +884,11 @@ impl Broker {
     pub(crate) fn check(&self) -> Result<()> {
         self.inner.shared.check()?;
         if self.inner.closed.get() == 0 { Ok(()) } else { Err(closed()) }
+    }
+
+    /// Fails if the broker is open for reading only.
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        self.inner.shared.check_writable()
     }
 
     /// Fails in a forked child, where nobody would release the locks that other threads had.

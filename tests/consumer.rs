@@ -406,3 +406,19 @@ fn options_that_contradict_each_other_are_refused() {
     assert_eq!(new().assign([("t", 2)]).build().unwrap_err().kind(), ErrorKind::NotFound);
     assert_eq!(new().assign([("u", 0)]).build().unwrap_err().kind(), ErrorKind::NotFound);
 }
+
+#[test]
+fn a_consumer_beside_the_writer_knows_only_the_commits_of_the_writer() {
+    let place = TempDir::new();
+    let writer = Broker::open(&*place).unwrap();
+    append(&topic(&writer, 1), 0, 0..5);
+    writer.reset_group_offsets("g", [(("t", 0), 1)]).unwrap();
+    let viewer = Broker::open_read_only(&*place).unwrap();
+    let options = viewer.consumer().group("g").assign([("t", 0)]);
+    assert_eq!(options.clone().auto_commit_every(NOW).build().unwrap_err().kind(), ErrorKind::InvalidInput);
+    let consumer = options.build().unwrap();
+    assert_eq!(viewer.reset_group_offsets("g", [(("t", 0), 5)]).unwrap_err().kind(), ErrorKind::ReadOnly);
+    assert_eq!(consumer.committed(("t", 0)).unwrap(), Some(1.into()));
+    writer.reset_group_offsets("g", [(("t", 0), 3)]).unwrap();
+    assert_eq!(consumer.committed(("t", 0)).unwrap(), Some(3.into()));
+}

@@ -550,6 +550,8 @@ impl Consumer {
         if commits.is_empty() {
             return Ok(Vec::new());
         }
+        // Otherwise they would count in this process.
+        self.options.broker.check_writable()?;
         group.with(|members, now| {
             if self.sleeper.member.get().is_none() {
                 members.check_empty(&group.name)?;
@@ -573,10 +575,8 @@ impl Consumer {
         if self.options.broker.is_replicated() {
             return self.commit_on_all();
         }
-        if !self.options.broker.is_read_only() {
-            // Also if there is nothing new to commit.
-            group.offsets.renew(&group.name);
-        }
+        // Also if there is nothing new to commit.
+        group.offsets.renew(&group.name);
         // It is in the log already when this returns.
         self.commit_where(Assigned::is_behind).map(drop)
     }
@@ -616,11 +616,13 @@ impl Consumer {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `NotFound` if there is no such topic. `InvalidInput` if the consumer has no group.
+    /// `NotFound` if there is no such topic. `InvalidInput` if the consumer has no group. Otherwise as for
+    /// [`Broker::groups`](crate::Broker::groups).
     pub fn committed(&self, partition: impl Into<TopicPartition>) -> Result<Option<CommittedOffset>> {
         let (group, partition) = (self.group()?, partition.into());
         let topic_id = self.options.broker.topic(&partition.topic)?.id();
-        Ok(group.offsets.committed(&group.name, &partition, topic_id))
+        // If this broker only reads, the writer may have committed more.
+        Ok(self.options.broker.loaded_groups()?.offsets.committed(&group.name, &partition, topic_id))
     }
 
     /// Replaces the subscription. The next polls give up and take over partitions.

@@ -570,6 +570,9 @@ impl ConsumerOptions {
             (None, ..) if self.assigned.is_empty() => "a consumer needs `assign`, or `group` and `subscribe`".to_owned(),
             (Some(_), ..) if !self.assigned.is_empty() => "`assign` and `subscribe` exclude each other".to_owned(),
             (Some(_), None, _) => "`subscribe` makes a consumer a member of a group: name it with `group`".to_owned(),
+            _ if auto_commit_every.is_some() && self.broker.is_read_only() => {
+                "`auto_commit_every` needs a broker that can write".to_owned()
+            }
             (None, None, _) if auto_commit_every.is_some() => "`auto_commit_every` needs a `group`".to_owned(),
             (None, _, Some(option)) => format!("`{option}` is for members of a group, which `subscribe`"),
             _ if poll_records_max.min(poll_bytes_max).min(partition_bytes_max) == 0 => {
