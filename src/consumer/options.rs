@@ -229,8 +229,8 @@ impl ConsumerOptions {
     /// Reads these partitions, whatever other consumers read. Several calls add up.
     ///
     /// With a [`group`](Self::group), reading begins where the group has committed, and the consumer can commit as long as the group has
-    /// no members. The offsets expire some time after the last commit: see
-    /// [`offsets_retention`](crate::BrokerOptions::offsets_retention).
+    /// no members. Unlike a member, it commits where it begins only if it commits automatically. The offsets expire some time after the
+    /// last commit: see [`offsets_retention`](crate::BrokerOptions::offsets_retention).
     ///
     #[doc = example!(orders)]
     /// for _ in 0..2 {
