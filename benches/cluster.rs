@@ -69,7 +69,7 @@ fn main() -> Result<()> {
     let producer = first.producer().linger(Duration::from_millis(5)).build()?;
     // A thousand records a second, for an hour.
     for number in 0..3_600_000 {
-        producer.send((&topic, number % 3), Record::new(&VALUE))?;
+        producer.send_to(&topic, number % 3, Record::new(&VALUE))?;
     }
     producer.close()?;
     let returned = Instant::now();

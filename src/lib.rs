@@ -142,7 +142,7 @@ pub use group::{Assignor, CommittedOffset, GroupDescription, GroupPartition, Gro
 pub use partition::{
     Compaction, Damage, Partition, PartitionOptions, PartitionStats, Reader, RecoveryReport, Retention, TopicOptions,
 };
-pub use producer::{Partitioner, Producer, ProducerOptions, Target};
+pub use producer::{Partitioner, Producer, ProducerOptions};
 pub use receipt::{Durability, Receipt, Stored};
 pub use record::{Batch, Header, Record, RecordIter, RecordRef, Records, Timestamp, TimestampSource, TopicPartition};
 pub use schedule::Maintenance;

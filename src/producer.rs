@@ -243,29 +243,6 @@ impl fmt::Debug for Partitioner {
     }
 }
 
-/// Where a record is sent: `&topic`, or `(&topic, partition)`.
-///
-#[doc = example!(broker)]
-/// let orders = broker.create_topic("orders", TopicOptions::new().partitions(3))?;
-/// let producer = broker.producer().build()?;
-/// producer.send(&orders, Record::new("42"))?; // the partitioner chooses
-/// assert_eq!(producer.send((&orders, 2), Record::new("43"))?.wait()?.partition(), 2);
-#[doc = example!(end)]
-#[derive(Clone, Copy, Debug)]
-pub struct Target<'a>(&'a Topic, Option<u32>);
-
-impl<'a> From<&'a Topic> for Target<'a> {
-    fn from(topic: &'a Topic) -> Self {
-        Self(topic, None)
-    }
-}
-
-impl<'a> From<(&'a Topic, u32)> for Target<'a> {
-    fn from((topic, partition): (&'a Topic, u32)) -> Self {
-        Self(topic, Some(partition))
-    }
-}
-
 /// Sends records to topics. Clones share their batches.
 ///
 /// The records of one producer for one partition are stored in the order in which they were sent. Dropping a producer writes its lingering
@@ -306,9 +283,7 @@ struct TopicBatches {
 }
 
 impl Producer {
-    /// Sends a record to a topic, or to one partition of it.
-    ///
-    /// `target` is `&topic` or `(&topic, partition)`.
+    /// Sends a record to a topic. The [`Partitioner`] chooses the partition.
     ///
     /// Without linger, the record is in the log when this returns, unless a limit of the broker is reached, such as `disk_bytes_max`. Then it
     /// follows when there is room, or the receipt and the next `flush` return an error. The receipt says when the record survives a power cut,
@@ -317,9 +292,8 @@ impl Producer {
     #[doc = example!(broker)]
     /// let orders = broker.create_topic("orders", TopicOptions::new().partitions(3))?;
     /// let producer = broker.producer().build()?;
-    /// let first = producer.send(&orders, Record::new("42").key("alice"))?.wait()?;
-    /// let second = producer.send((&orders, first.partition()), Record::new("43"))?.wait()?;
-    /// assert_eq!(second.offset(), first.next_offset());
+    /// let stored = producer.send(&orders, Record::new("42").key("alice"))?.wait()?;
+    /// assert_eq!(stored.partition(), orders.partition_for_key("alice"));
     #[doc = example!(end)]
     ///
     /// # Errors
@@ -332,12 +306,31 @@ impl Producer {
     /// - `NoSpace`, `Poisoned`, `Io`, `Closed`: as for [`Partition::append`].
     /// - any kind: an earlier record for this partition has failed, and `flush` has not reported it yet. No record can overtake it.
     #[inline]
-    pub fn send<'a>(&self, target: impl Into<Target<'a>>, record: Record<'_>) -> Result<Receipt> {
-        let Target(topic, partition) = target.into();
+    pub fn send(&self, topic: &Topic, record: Record<'_>) -> Result<Receipt> {
+        self.send_any(topic, None, &record)
+    }
+
+    /// Sends a record to one partition of a topic, whatever its key is.
+    ///
+    #[doc = example!(broker)]
+    /// let orders = broker.create_topic("orders", TopicOptions::new().partitions(3))?;
+    /// let producer = broker.producer().build()?;
+    /// assert_eq!(producer.send_to(&orders, 2, Record::new("42"))?.wait()?.partition(), 2);
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// As for [`send`](Self::send).
+    #[inline]
+    pub fn send_to(&self, topic: &Topic, partition: u32, record: Record<'_>) -> Result<Receipt> {
+        self.send_any(topic, Some(partition), &record)
+    }
+
+    #[inline]
+    fn send_any(&self, topic: &Topic, partition: Option<u32>, record: &Record<'_>) -> Result<Receipt> {
         let Inner { options, partitions } = &*self.inner;
         options.broker.check()?;
         // Called without a lock, because it may be a user's code.
-        let partition = partition.or_else(|| options.partitioner.partition_of(topic, &record));
+        let partition = partition.or_else(|| options.partitioner.partition_of(topic, record));
         let mut partitions = partitions.lock();
         let Partitions { topics, batch_bytes, random, .. } = &mut *partitions;
         let key = topic.name().as_ptr().addr();
@@ -345,14 +338,14 @@ impl Producer {
             Some(batches) => batches,
             None => topics.entry(key).or_default(),
         };
-        let partition = partition.unwrap_or_else(|| batches.next_sticky(topic, &record, options.batch_bytes, random));
+        let partition = partition.unwrap_or_else(|| batches.next_sticky(topic, record, options.batch_bytes, random));
         let (open, batch_bytes) = match batches.open.get(partition as usize) {
             Some(Some(open)) if !open.is_over() => (open.clone(), *batch_bytes),
             _ => partitions.open(topic, partition, options)?,
         };
         drop(partitions);
         // A partition does not know whether it was closed or its topic was deleted.
-        open.push(&record, batch_bytes).map_err(|error| topic.check().err().unwrap_or(error))
+        open.push(record, batch_bytes).map_err(|error| topic.check().err().unwrap_or(error))
     }
 
     /// Begins to store everything that was sent before this call.

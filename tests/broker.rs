@@ -269,8 +269,8 @@ fn a_deleted_topic_gives_clear_errors() {
     let (broker, topic) = topic(2);
     let (log, lingering) = (topic.partition(0).unwrap(), broker.producer().linger(SECOND).build().unwrap());
     let direct = broker.producer().build().unwrap();
-    let receipt = lingering.send((&topic, 0), Record::new("x")).unwrap();
-    direct.send((&topic, 1), Record::new("x")).unwrap();
+    let receipt = lingering.send_to(&topic, 0, Record::new("x")).unwrap();
+    direct.send_to(&topic, 1, Record::new("x")).unwrap();
     broker.delete_topic("t").unwrap();
     let is_clear = |error: Error| {
         assert!(
@@ -283,7 +283,7 @@ fn a_deleted_topic_gives_clear_errors() {
     is_clear(log.append([Record::new("x")]).wait().unwrap_err());
     is_clear(receipt.wait().unwrap_err());
     is_clear(lingering.flush().wait().unwrap_err());
-    is_clear(direct.send((&topic, 1), Record::new("x")).unwrap_err());
+    is_clear(direct.send_to(&topic, 1, Record::new("x")).unwrap_err());
     lingering.flush().wait().unwrap();
     // Another topic of the same name has nothing to do with it.
     let new = broker.create_topic("t", TopicOptions::new()).unwrap();
@@ -351,7 +351,7 @@ fn records_keep_their_order() {
         let mut receipts = Vec::new();
         for number in 0..200_u32 {
             let value = format!("{number}{}", "x".repeat(if number % 50 == 7 { 1000 } else { 0 }));
-            receipts.push((number / 2, producer.send((&topic, number % 2), Record::new(&value)).unwrap()));
+            receipts.push((number / 2, producer.send_to(&topic, number % 2, Record::new(&value)).unwrap()));
         }
         // Each receipt knows its record, whatever batch it went into.
         for (offset, receipt) in receipts.into_iter().rev() {
@@ -403,7 +403,7 @@ fn no_record_overtakes_one_that_failed() {
     let broker = open(&disk).unwrap();
     let topic = broker.create_topic("t", TopicOptions::new().partitions(2).batch_bytes_max(2000)).unwrap();
     let producer = broker.producer().linger(SECOND).build().unwrap();
-    let send = |partition, value: &str| producer.send((&topic, partition), Record::new(value));
+    let send = |partition, value: &str| producer.send_to(&topic, partition, Record::new(value));
     send(0, "first").unwrap().wait().unwrap();
     // A record that is too large never enters a batch, so the others are not concerned.
     let error = send(0, &"x".repeat(3000)).unwrap_err();
@@ -481,10 +481,10 @@ fn a_disk_that_is_behind_does_not_block_for_ever() {
     for linger in [Duration::ZERO, Duration::from_millis(1)] {
         let block_max = Duration::from_millis(50);
         let producer = broker.producer().linger(linger).block_max(block_max).build().unwrap();
-        let send = |number: u32| producer.send((&topic, 0), Record::new(&[&number.to_le_bytes()[..], &[7; 10_000]].concat()));
+        let send = |number: u32| producer.send_to(&topic, 0, Record::new(&[&number.to_le_bytes()[..], &[7; 10_000]].concat()));
         let log = topic.partition(0).unwrap();
         let start = log.log_end_offset();
-        producer.send((&topic, 0), Record::new("x")).unwrap().wait().unwrap();
+        producer.send_to(&topic, 0, Record::new("x")).unwrap().wait().unwrap();
         let gate = Gate::new(&disk);
         gate.set(false);
         let (mut accepted, mut receipts) = (Vec::new(), Vec::new());
@@ -559,20 +559,20 @@ fn a_panic_in_the_background_is_an_error_for_all_that_wait() {
     let broker = BrokerOptions::new().open_in(disk.root()).unwrap();
     let topic = broker.create_topic("t", TopicOptions::new().partitions(2)).unwrap();
     let producer = broker.producer().build().unwrap();
-    (0..2).for_each(|partition| assert!(producer.send((&topic, partition), Record::new("x")).unwrap().wait().is_ok()));
+    (0..2).for_each(|partition| assert!(producer.send_to(&topic, partition, Record::new("x")).unwrap().wait().is_ok()));
     let panics = Arc::new(AtomicBool::new(true));
     let armed = panics.clone();
     disk.on_sync(move || assert!(!armed.swap(false, Ordering::Relaxed), "this disk panics on purpose"));
-    let receipts = [0, 1].map(|_| producer.send((&topic, 0), Record::new("y")).unwrap());
+    let receipts = [0, 1].map(|_| producer.send_to(&topic, 0, Record::new("y")).unwrap());
     for receipt in &receipts {
         // With a time-out, the background thread does the sync.
         assert_eq!(kind(receipt.wait_timeout(10 * SECOND)), ErrorKind::Poisoned);
     }
     assert!(!panics.load(Ordering::Relaxed));
-    let receipt = producer.send((&topic, 1), Record::new("y")).unwrap();
+    let receipt = producer.send_to(&topic, 1, Record::new("y")).unwrap();
     assert_eq!(receipt.wait_timeout(10 * SECOND).unwrap().unwrap().offset(), 1);
     topic.partition(0).unwrap().reopen().unwrap();
-    assert!(producer.send((&topic, 0), Record::new("z")).unwrap().wait().is_ok());
+    assert!(producer.send_to(&topic, 0, Record::new("z")).unwrap().wait().is_ok());
 }
 
 #[test]
@@ -925,7 +925,7 @@ fn a_waker_can_use_the_broker_when_its_topic_is_deleted() {
 fn no_record_begins_to_linger_for_a_partition_that_is_gone() {
     let (broker, topic) = topic(2);
     let producer = broker.producer().linger(SECOND).build().unwrap();
-    let send = |partition| producer.send((&topic, partition), Record::new("x"));
+    let send = |partition| producer.send_to(&topic, partition, Record::new("x"));
     let receipts = [send(0).unwrap(), send(1).unwrap()];
     topic.partition(0).unwrap().close().unwrap();
     assert_eq!(kind(send(0)), ErrorKind::Closed);

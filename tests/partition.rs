@@ -1038,7 +1038,7 @@ fn many_partitions_in_a_small_process() {
     let mut others = Vec::new();
     for round in 0..3_u64 {
         for device in 0..PARTITIONS {
-            producer.send((&topic, device), Record::new(&round.to_le_bytes())).unwrap().wait().unwrap();
+            producer.send_to(&topic, device, Record::new(&round.to_le_bytes())).unwrap().wait().unwrap();
         }
         while let Ok(file) = std::fs::File::open("/dev/null") {
             others.push(file);

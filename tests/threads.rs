@@ -180,7 +180,7 @@ fn a_stuck_disk_does_not_stop_the_timer() {
     let send_and_wait = |partition: u32, value: &[u8]| {
         let log = &logs[partition as usize];
         let offset = log.log_end_offset();
-        producer.send((&topic, partition), Record::new(value)).unwrap();
+        producer.send_to(&topic, partition, Record::new(value)).unwrap();
         let begun = Instant::now();
         while log.log_end_offset() == offset {
             assert!(begun.elapsed() < Duration::from_secs(10), "record {offset} of partition {partition} still lingers");
@@ -198,11 +198,11 @@ fn a_stuck_disk_does_not_stop_the_timer() {
     });
     // Each record fills a segment, and only 256 segments of a partition may wait for the disk.
     (0..256).for_each(|_| send_and_wait(0, &[7; 3000]));
-    producer.send((&topic, 0), Record::new(&[7; 3000])).unwrap();
+    producer.send_to(&topic, 0, Record::new(&[7; 3000])).unwrap();
     (0..20).for_each(|_| send_and_wait(1, b"x"));
     thread::scope(|scope| {
         // There is no place for this record in the lingering batch, so the sender waits for the disk.
-        let sender = scope.spawn(|| producer.send((&topic, 0), Record::new(&[7; 3000])).unwrap().wait().unwrap().offset());
+        let sender = scope.spawn(|| producer.send_to(&topic, 0, Record::new(&[7; 3000])).unwrap().wait().unwrap().offset());
         (0..20).for_each(|_| send_and_wait(1, b"x"));
         assert!(!sender.is_finished() && logs[0].log_end_offset() == 256);
         is_stuck.store(false, Ordering::Relaxed);

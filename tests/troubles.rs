@@ -416,7 +416,7 @@ fn there_may_be_more_partitions_than_files() {
         let producer = broker.producer().build().unwrap();
         for _ in 0..ROUNDS {
             for device in 0..PARTITIONS {
-                producer.send((&topic, device), Record::new(&[7; 1000])).unwrap().wait().unwrap();
+                producer.send_to(&topic, device, Record::new(&[7; 1000])).unwrap().wait().unwrap();
             }
             // The rest of the program needs files as well.
             let own: Vec<_> = (0..10).map(|_| std::fs::File::open("/dev/null")).collect();

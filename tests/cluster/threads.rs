@@ -107,7 +107,7 @@ fn every_broker_has_all_topics_and_records() {
     // The records behind it do not suffer.
     assert_eq!(producer.send(&orders, Record::new(&"x".repeat(2 << 20))).unwrap_err().kind(), ErrorKind::TooLarge);
     for number in 0..100 {
-        producer.send((&orders, number % 2), Record::new(&number.to_string())).unwrap();
+        producer.send_to(&orders, number % 2, Record::new(&number.to_string())).unwrap();
     }
     producer.flush().wait().unwrap();
     // A broker has its own records when the receipt is done. The others follow.
@@ -321,7 +321,7 @@ fn a_consumer_hears_that_its_copy_does_not_fit() {
     let partition = (0..3).find(|partition| 1 + (orders.id() as u32).wrapping_add(*partition) % 3 == shard).unwrap();
     let producer = servers[0].broker.producer().build().unwrap();
     for _ in 0..8 {
-        producer.send((&orders, partition), Record::new(&vec![7; 500_000])).unwrap().wait().unwrap();
+        producer.send_to(&orders, partition, Record::new(&vec![7; 500_000])).unwrap().wait().unwrap();
     }
     wait_for("topic", || fourth.broker.topic("orders").ok());
     fourth.disk.set_budget(fourth.disk.used_bytes() + (1 << 20));
@@ -422,7 +422,7 @@ fn members_on_two_brokers_share_the_partitions() {
     let producer = one.producer().build().unwrap();
     let send = |from: u32, to: u32| {
         for number in from..to {
-            producer.send((&orders, number % 4), Record::new(&number.to_string())).unwrap();
+            producer.send_to(&orders, number % 4, Record::new(&number.to_string())).unwrap();
         }
         producer.flush().wait().unwrap();
     };
@@ -561,7 +561,7 @@ fn five_brokers_share_the_copies() {
         for partition in 0..3 {
             let value = format!("{}/{partition}", server.number);
             // Also if this broker has no copy of the partition.
-            producer.send((&orders, partition), Record::new(&value)).unwrap().wait().unwrap();
+            producer.send_to(&orders, partition, Record::new(&value)).unwrap().wait().unwrap();
             expected.push(value);
         }
         producer.close().unwrap();

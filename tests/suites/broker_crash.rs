@@ -92,7 +92,7 @@ impl Model {
                     let known = self.partition(&partition);
                     let offset = known.values.len();
                     known.values.push(u64::from_le_bytes(value[..8].try_into().unwrap()));
-                    let receipt = producer.send((&broker.topic(name)?, number), Record::new(&value))?;
+                    let receipt = producer.send_to(&broker.topic(name)?, number, Record::new(&value))?;
                     sent.insert(partition.clone());
                     receipts.push((partition, offset, receipt));
                 }

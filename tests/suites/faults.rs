@@ -129,7 +129,7 @@ fn use_broker(disk: &SimDisk, promises: &mut Promises) -> Result<()> {
         for _ in 0..12 {
             value += 1;
             let (key, bytes) = ([value % 3], [value; 900]);
-            if done(producer.send((&kept, 0), Record::new(&bytes).key(&key)).and_then(|receipt| receipt.wait())).is_some() {
+            if done(producer.send_to(&kept, 0, Record::new(&bytes).key(&key)).and_then(|receipt| receipt.wait())).is_some() {
                 promises.values.insert(key[0], value);
             } else {
                 done(producer.flush().wait());

@@ -47,7 +47,7 @@ fn whoever_comes_and_goes_no_record_is_skipped() {
             scope.spawn(move || {
                 let producer = broker.producer().durability(Durability::Written).build().unwrap();
                 for number in 0..count {
-                    producer.send((&topic, (number % u64::from(PARTITIONS)) as u32), Record::new("x")).unwrap();
+                    producer.send_to(&topic, (number % u64::from(PARTITIONS)) as u32, Record::new("x")).unwrap();
                 }
                 producer.close().unwrap();
             });

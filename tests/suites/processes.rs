@@ -40,7 +40,7 @@ fn writer() {
                     let number = random.u64(..);
                     let mut value = vec![7; random.usize(8..5000)];
                     value[..8].copy_from_slice(&number.to_le_bytes());
-                    let receipt = producer.send((topic, random.u32(..PARTITIONS)), Record::new(&value)).unwrap();
+                    let receipt = producer.send_to(topic, random.u32(..PARTITIONS), Record::new(&value)).unwrap();
                     if random.u8(..4) > 0 {
                         let stored = receipt.wait().unwrap();
                         say(format!("+ {} {} {number}", stored.partition(), stored.offset()));
