@@ -362,23 +362,6 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// The figures of a broker at one moment, from [`Broker::stats`].
-///
-#[doc = example!(orders)]
-/// let (partition, stats) = broker.stats()?.partitions.remove(0);
-/// assert_eq!((partition, stats?.log_end_offset), (("orders", 0).into(), 3));
-#[doc = example!(end)]
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct BrokerStats {
-    /// The number of topics.
-    pub topic_count: usize,
-    /// The partitions that were used since the broker was opened.
-    ///
-    /// A partition that cannot be opened is left out.
-    pub partitions: Vec<(TopicPartition, Result<PartitionStats>)>,
-}
-
 impl Broker {
     /// The largest number of topics.
     ///
@@ -617,21 +600,26 @@ impl Broker {
         Ok(topic.id())
     }
 
-    /// The number of topics, and the figures of each partition in use.
+    /// The figures of each partition that was used since the broker was opened.
+    ///
+    /// A partition that cannot be opened is left out.
     ///
     #[doc = example!(orders)]
-    /// let stats = broker.stats()?;
-    /// assert_eq!((stats.topic_count, stats.partitions.len()), (1, 1));
+    /// let (partition, stats) = broker.stats()?.remove(0);
+    /// assert_eq!((partition, stats?.log_end_offset), (("orders", 0).into(), 3));
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// As for [`Broker::topics`].
-    pub fn stats(&self) -> Result<BrokerStats> {
-        let topic_count = self.topics()?.len();
+    /// `Closed` if the broker was closed. If it only reads, also `Io` if the directory cannot be read.
+    pub fn stats(&self) -> Result<Vec<(TopicPartition, Result<PartitionStats>)>> {
+        if self.is_read_only() {
+            // This forgets the topics that the writer has deleted.
+            self.topics()?;
+        }
         let topics: Vec<_> = self.lock_topics()?.values().flatten().cloned().collect();
         let stats = |topic: &Topic, (number, partition): (u32, Partition)| ((topic, number).into(), partition.stats());
         let partitions = topics.iter().flat_map(|topic| topic.open_partitions().into_iter().map(|open| stats(topic, open)));
-        Ok(BrokerStats { topic_count, partitions: partitions.collect() })
+        Ok(partitions.collect())
     }
 
     /// Does the background work that is due.

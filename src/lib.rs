@@ -134,7 +134,7 @@ mod table;
 mod topic;
 mod wait;
 
-pub use broker::{Broker, BrokerOptions, BrokerStats};
+pub use broker::{Broker, BrokerOptions};
 pub use clock::Clock;
 pub use consumer::{Consumer, ConsumerOptions, Rebalance, Reset, StartAt};
 pub use error::{Error, ErrorKind, Result};

@@ -238,7 +238,7 @@ fn a_reader_does_not_take_a_new_topic_for_the_old_one() {
     assert_eq!(values(&reader.topic("t").unwrap().partition(0).unwrap()).len(), 20);
     writer.delete_topic("t").unwrap();
     writer.create_topic("other", TopicOptions::new()).unwrap();
-    assert!(reader.stats().unwrap().partitions.is_empty(), "files of a deleted topic stay open");
+    assert!(reader.stats().unwrap().is_empty(), "files of a deleted topic stay open");
 }
 
 #[test]
