@@ -6,9 +6,7 @@
 //! Only user code is counted, on x86-64 and by valgrind. There is no background thread, and a workload ends before anything is synced.
 
 use annals::disk::RealDirectory;
-use annals::{
-    Batch, Broker, BrokerOptions, Durability, Maintenance, Partition, Producer, Record, Topic, TopicOptions, TopicPartition,
-};
+use annals::{Broker, BrokerOptions, Durability, Maintenance, Partition, Producer, Record, Topic, TopicOptions, TopicPartition};
 use std::error::Error;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -156,12 +154,8 @@ fn open_log(directory: &Path) -> Result<Partition> {
 }
 
 fn append(log: &Partition, batch_records: usize) -> Result<()> {
-    let mut batch = Batch::default();
     for _ in 0..RECORDS / batch_records {
-        for _ in 0..batch_records {
-            batch.push(&Record::new(&VALUE));
-        }
-        log.append_batch(&mut batch).wait()?;
+        log.append((0..batch_records).map(|_| Record::new(&VALUE))).wait()?;
     }
     Ok(())
 }

@@ -110,6 +110,7 @@ impl Partition {
     /// - `Io`: this write has failed. `Poisoned`: an earlier write has failed. [`Partition::reopen`] goes on with what the disk has.
     /// - `Closed`, `ReadOnly`: this handle cannot write.
     /// - `BufferFull`, `Unavailable`, `OutcomeUnknown`: the other brokers of a cluster have not answered in time.
+    #[inline]
     pub fn append<'a>(&self, records: impl IntoIterator<Item = Record<'a>>) -> Receipt {
         self.append_with(self.durability(), records)
     }
@@ -123,10 +124,9 @@ impl Partition {
     ///
     /// # Errors
     /// As for [`Partition::append`].
+    #[inline]
     pub fn append_with<'a>(&self, durability: Durability, records: impl IntoIterator<Item = Record<'a>>) -> Receipt {
-        let mut batch = Batch::new();
-        records.into_iter().for_each(|record| batch.push(&record));
-        self.append_any(durability, &mut batch, None)
+        self.append_records(durability, records, None)
     }
 
     /// Appends records only if the log ends at the offset `expected_end`.
@@ -149,14 +149,12 @@ impl Partition {
     /// `Conflict` if the log ends elsewhere. Otherwise as for [`Partition::append`]. Only the receipt says that the records were refused: `flush`
     /// and `close` do not.
     pub fn append_if<'a>(&self, expected_end: u64, records: impl IntoIterator<Item = Record<'a>>) -> Receipt {
-        let mut batch = Batch::new();
-        records.into_iter().for_each(|record| batch.push(&record));
-        self.append_any(self.durability(), &mut batch, Some(expected_end))
+        self.append_records(self.durability(), records, Some(expected_end))
     }
 
     /// Appends a batch and empties it.
     ///
-    /// This is the fastest way to append, if the caller uses the same batch again and again.
+    /// Use it if the records are not all there at the same time. The batch keeps its memory for the next ones.
     ///
     #[doc = example!(log)]
     /// let mut batch = Batch::new();
@@ -175,6 +173,22 @@ impl Partition {
     #[inline]
     pub fn append_batch(&self, batch: &mut Batch) -> Receipt {
         self.append_any(self.durability(), batch, None)
+    }
+
+    #[inline(always)]
+    fn append_records<'a>(
+        &self,
+        durability: Durability,
+        records: impl IntoIterator<Item = Record<'a>>,
+        expected_end: Option<u64>,
+    ) -> Receipt {
+        let mut batch = Batch::take_spare();
+        for record in records {
+            batch.push(&record);
+        }
+        let receipt = self.append_any(durability, &mut batch, expected_end);
+        batch.keep_as_spare();
+        receipt
     }
 
     #[inline]

@@ -10,7 +10,7 @@ use super::decode::{Entry, Span, decode_records};
 use super::{Header, Record, TimestampSource};
 use crate::clock::Timestamp;
 use crate::{Error, ErrorKind, Result};
-
+use std::cell::Cell;
 use std::ops::Range;
 
 /// Bytes in front of each batch that belong to the segment.
@@ -19,6 +19,8 @@ pub(crate) const FRAME_LEN: usize = 16;
 pub(crate) const FRAME_ALIGN: usize = 8;
 /// Bytes from the start of a batch to its first record.
 pub(crate) const BATCH_HEADER_LEN: usize = 61;
+/// A thread keeps the memory of a batch that it has stored, up to this size.
+const SPARE_LEN_MAX: usize = 64 << 10;
 
 // Where the fields of a batch begin. All are big-endian.
 pub(super) const LENGTH: usize = 8;
@@ -90,6 +92,13 @@ pub struct Batch {
     header_fields: (u32, i64, i64, u16),
 }
 
+thread_local! {
+    /// An empty batch with memory. With new memory, a small append takes nearly twice as many instructions.
+    ///
+    /// It is taken out while it is used, because the user's iterator or waker may panic, or append as well.
+    static SPARE: Cell<Option<Box<Batch>>> = const { Cell::new(None) };
+}
+
 impl Default for Batch {
     fn default() -> Self {
         let (buffer, end, header_fields) = (Vec::new(), FRAME_LEN + BATCH_HEADER_LEN, Default::default());
@@ -107,6 +116,22 @@ impl Batch {
     #[doc = example!(end)]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// An empty batch, in the memory of this thread's last one if that was kept.
+    #[inline]
+    pub(crate) fn take_spare() -> Box<Self> {
+        // This fails while the thread ends.
+        SPARE.try_with(Cell::take).unwrap_or_default().unwrap_or_default()
+    }
+
+    /// Keeps the memory for the next append of this thread.
+    #[inline]
+    pub(crate) fn keep_as_spare(mut self: Box<Self>) {
+        if self.buffer.len() <= SPARE_LEN_MAX {
+            self.clear();
+            let _ = SPARE.try_with(|spare| spare.set(Some(self)));
+        }
     }
 
     /// Adds a record.

@@ -2,7 +2,7 @@
 //!
 //! Each is used as its documentation advises, with checksums, without compression, and with files that are large enough.
 
-use annals::{Batch, Broker, Durability, Partition, Producer, Record, Topic, TopicOptions, TopicPartition};
+use annals::{Broker, Durability, Partition, Producer, Record, Topic, TopicOptions, TopicPartition};
 use memmap2::{MmapOptions, MmapRaw};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize};
@@ -50,18 +50,16 @@ pub trait Log: Send + Sized {
 
 pub struct Annals {
     partition: Partition,
-    batch: Batch,
 }
 
 impl Log for Annals {
     fn open(directory: &Path, _bytes: u64, durable: bool) -> Result<Self> {
         let durability = if durable { Durability::Durable } else { Durability::Written };
-        Ok(Self { partition: Partition::options().durability(durability).open(directory)?, batch: Batch::default() })
+        Ok(Self { partition: Partition::options().durability(durability).open(directory)? })
     }
 
     fn append(&mut self, records: Chunks<'_, u8>) -> Result<()> {
-        records.for_each(|record| self.batch.push(&Record::new(record)));
-        self.partition.append_batch(&mut self.batch).wait()?;
+        self.partition.append(records.map(Record::new)).wait()?;
         Ok(())
     }
 
@@ -82,7 +80,7 @@ impl Log for Annals {
     }
 
     fn share(&self) -> Option<Self> {
-        Some(Self { partition: self.partition.clone(), batch: Batch::default() })
+        Some(Self { partition: self.partition.clone() })
     }
 
     fn close(self) -> Result<()> {
