@@ -322,7 +322,9 @@ fn seal(batch: &mut [u8]) {
 }
 
 /// The checksum of a batch. It covers everything that the producer made.
-#[inline(always)]
+///
+/// Each inlined call would compile all of crc-fast once more.
+#[inline(never)]
 pub(super) fn checksum(batch: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(&batch[ATTRIBUTES..])
 }
