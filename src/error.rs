@@ -111,6 +111,13 @@ impl Error {
         Self(Arc::new(Inner { kind, message: message.into() }))
     }
 
+    /// For the macro `error!`. This keeps the work out of the functions that can fail.
+    #[cold]
+    #[inline(never)]
+    pub(crate) fn format(kind: ErrorKind, message: fmt::Arguments<'_>) -> Self {
+        Self::new(kind, fmt::format(message))
+    }
+
     /// The kind of the error, which says what the caller can do.
     ///
     #[doc = example!(broker)]
@@ -128,13 +135,13 @@ impl Error {
     #[doc = example!(end)]
     #[must_use]
     pub fn at(self, place: impl fmt::Display) -> Self {
-        Self::new(self.0.kind, format!("{place}: {}", self.0.message))
+        Self::format(self.0.kind, format_args!("{place}: {}", self.0.message))
     }
 }
 
 /// Makes an error: `error!(NotFound, "there is no topic {name}")`.
 macro_rules! error {
-    ($kind:ident, $($message:tt)+) => { $crate::Error::new($crate::ErrorKind::$kind, format!($($message)+)) };
+    ($kind:ident, $($message:tt)+) => { $crate::Error::format($crate::ErrorKind::$kind, format_args!($($message)+)) };
 }
 
 /// Returns such an error, as `anyhow::bail` does.

@@ -135,7 +135,7 @@ impl Shared {
     pub(crate) fn check_writable(&self) -> Result<()> {
         match &self.lock {
             Some(lock) => lock.check(),
-            None => Err(Error::new(ErrorKind::ReadOnly, "this was opened for reading only")),
+            None => Err(error!(ReadOnly, "this was opened for reading only")),
         }
     }
 
