@@ -30,8 +30,9 @@ impl BrokerOptions {
 
 impl Broker {
     /// Whether the broker is one of several.
+    #[inline]
     pub(crate) fn is_replicated(&self) -> bool {
-        self.inner.shared.replication.get().is_some()
+        cfg!(feature = "cluster") && self.inner.shared.replication.get().is_some()
     }
 
     pub(super) fn create_on_all(&self, name: &str, id: u128, options: TopicOptions) -> Result<Topic> {

@@ -234,7 +234,7 @@ impl Inner {
             new_bytes += if end > state.compacted_to { bytes } else { 0 };
         }
         // In a cluster, tombstones stay: a broker that was away for long still needs them.
-        let may_purge = state.purge_to > 0 && self.replica.get().is_none();
+        let may_purge = state.purge_to > 0 && self.replica().is_none();
         let since = Duration::from_secs(self.log_time().saturating_sub(state.purge_since).into());
         let is_purge = may_purge && since > tombstone_age;
         // With a full disk, there may never be more that is new.

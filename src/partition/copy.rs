@@ -65,13 +65,13 @@ impl Partition {
     /// Whether other brokers have copies of this partition.
     #[inline]
     pub(crate) fn is_replicated(&self) -> bool {
-        self.inner.replica.get().is_some()
+        self.inner.replica().is_some()
     }
 
     /// Hands a batch over to all brokers, and empties it. `done` hears where it was stored. After an error the batch is unchanged.
     pub(crate) fn begin_append(&self, batch: &mut Batch, expected_end: Option<u64>, done: Arc<dyn Done>) -> Result<()> {
         let inner = &*self.inner;
-        let Replica { replication, topic_id, .. } = inner.replica()?;
+        let Replica { replication, topic_id, .. } = inner.replica().expect("the partition is replicated");
         inner.shared.check_writable()?;
         inner.check_len(batch)?;
         let has_append_time = inner.for_appends.has_append_time.load(Ordering::Relaxed);
@@ -85,14 +85,15 @@ impl Partition {
     }
 
     /// Blocks while too many changes wait for the other brokers.
+    #[inline]
     pub(crate) fn wait_for_brokers(&self, patience: Duration) -> Result<()> {
-        let Some(Replica { replication, topic_id, .. }) = self.inner.replica.get() else { return Ok(()) };
+        let Some(Replica { replication, topic_id, .. }) = self.inner.replica() else { return Ok(()) };
         replication.wait_for_room(*topic_id, self.inner.id.partition, patience)
     }
 
     /// Whether the records of the partition are here. If only other brokers have them, they are copied, and `waker` is called at the end.
     pub(crate) fn poll_copy(&self, waker: &Waker) -> Result<bool> {
-        let Some(Replica { replication, topic_id, .. }) = self.inner.replica.get() else { return Ok(true) };
+        let Some(Replica { replication, topic_id, .. }) = self.inner.replica() else { return Ok(true) };
         replication.poll_copy(*topic_id, self.inner.id.partition, waker)
     }
 
@@ -111,7 +112,7 @@ impl Partition {
 
     /// Whether this broker has the records of the partition.
     pub(crate) fn has_copy(&self) -> bool {
-        let replica = self.inner.replica.get();
+        let replica = self.inner.replica();
         replica.is_none_or(|Replica { replication, topic_id, .. }| replication.has_copy(*topic_id, self.inner.id.partition))
     }
 
@@ -126,7 +127,7 @@ impl Partition {
     }
 
     pub(super) fn delete_on_all(&self, before: u64) -> Result<u64> {
-        let Replica { replication, topic_id, .. } = self.inner.replica()?;
+        let Replica { replication, topic_id, .. } = self.inner.replica().expect("the partition is replicated");
         carry_out(&**replication, Change::DeleteRecords { topic_id: *topic_id, partition: self.inner.id.partition, before })?;
         Ok(self.inner.start())
     }
@@ -250,9 +251,10 @@ impl Partition {
 }
 
 impl Inner {
-    fn replica(&self) -> Result<&Replica> {
-        let no_replica = || error!(Unsupported, "no other broker has a copy of {}", self.id);
-        self.replica.get().ok_or_else(no_replica)
+    /// `None`: no other broker has a copy. Without the feature `cluster`, the compiler knows that.
+    #[inline]
+    pub(super) fn replica(&self) -> Option<&Replica> {
+        if cfg!(feature = "cluster") { self.replica.get() } else { None }
     }
 }
 

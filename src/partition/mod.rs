@@ -314,7 +314,7 @@ impl Partition {
         if let Err(error) = self.check_process() {
             return Receipt::done(Err(error));
         }
-        let own = match inner.replica.get() {
+        let own = match inner.replica() {
             Some(replica) => replica.flush(inner.id.partition),
             None => Receipt::appended((), self.inner.clone(), self.all_appended()),
         };

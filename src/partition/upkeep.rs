@@ -427,7 +427,7 @@ impl Inner {
     /// Deletes what the retention does not keep. Returns when to call this again.
     pub(super) fn retain(&self, upkeep: &mut Upkeep) -> Result<Option<Duration>> {
         let retention = self.settings.lock().retention;
-        if retention == Retention::Forever || self.replica.get().is_some() {
+        if retention == Retention::Forever || self.replica().is_some() {
             // In a cluster, the leader decides for all copies. The age has to be noted all the same.
             return Ok(retention.age());
         }
