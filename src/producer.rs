@@ -1,7 +1,8 @@
 //! The producer: finds the partition of each record, and collects records into batches.
 //!
 //! There is one lock to find the partition, and one for each open batch, so a slow partition does not hold up the others. Threads
-//! wait for a sync without these locks. The first record for a partition opens it, and other sends wait for that.
+//! wait for a sync without these locks. The first record for a partition opens it, and other sends wait for that. A small record
+//! joins a lingering batch under both locks, which is faster than changing from one to the other.
 
 #[cfg(feature = "cluster")]
 mod replicated;
@@ -21,6 +22,9 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 use std::time::{Duration, Instant};
+
+/// A record up to this size is copied while other sends of the producer wait.
+const SMALL_RECORD_LEN: usize = 512;
 
 impl Broker {
     /// The options of a new producer.
@@ -340,7 +344,10 @@ impl Producer {
         };
         let partition = partition.unwrap_or_else(|| batches.next_sticky(topic, record, options.batch_bytes, random));
         let (open, batch_bytes) = match batches.open.get(partition as usize) {
-            Some(Some(open)) if !open.is_over() => (open.clone(), *batch_bytes),
+            Some(Some(open)) if !open.is_over() => match open.try_push(record, *batch_bytes) {
+                Some(receipt) => return Ok(receipt),
+                None => (open.clone(), *batch_bytes),
+            },
             _ => partitions.open(topic, partition, options)?,
         };
         drop(partitions);
@@ -575,8 +582,24 @@ impl OpenBatch {
         self.state.try_lock().is_some_and(|mut state| !self.note_cut(&mut state) && is_idle(&state))
     }
 
-    /// Appends the record at once, or lets it wait for others until they have `batch_bytes` or the linger is over.
+    /// Adds a small record to others that linger, if nothing else is due. This never waits, so the caller may hold the producer's lock.
     #[inline]
+    fn try_push(&self, record: &Record<'_>, batch_bytes: usize) -> Option<Receipt> {
+        let lacks_key = || record.key.is_none() && self.log.needs_keys();
+        if self.options.linger.is_zero() || self.log.is_replicated() || record.bytes_len() > SMALL_RECORD_LEN || lacks_key() {
+            return None;
+        }
+        let (mut state, timer) = (self.state.try_lock()?, self.options.broker.timer());
+        let has_room = state.batch.framed_len() + record.framed_len_max() < batch_bytes.min(self.log.batch_bytes_max());
+        // The first record has put the batch on a schedule.
+        let sent = state.sent.as_ref().filter(|_| has_room && state.error.is_none() && !self.log.has_failed())?.clone();
+        let number = state.batch.len() as u32;
+        state.batch.push_at(record, timer.clock.timestamp());
+        Some(Receipt::pending(sent, number))
+    }
+
+    /// Appends the record at once, or lets it wait for others until they have `batch_bytes` or the linger is over.
+    #[inline(always)]
     fn push(self: &Arc<Self>, record: &Record<'_>, batch_bytes: usize) -> Result<Receipt> {
         let (record_len, len_max) = (record.framed_len_max(), self.log.batch_bytes_max());
         let lingers = !self.options.linger.is_zero() && record_len < batch_bytes.min(len_max);

@@ -317,6 +317,7 @@ impl Partition {
     }
 
     /// The size of the largest batch.
+    #[inline]
     pub(crate) fn batch_bytes_max(&self) -> usize {
         self.inner.for_appends.batch_bytes_max.load(Ordering::Relaxed) as usize
     }

@@ -432,8 +432,9 @@ impl Partition {
     }
 
     /// Whether the partition was closed, or deleted with its topic.
+    #[inline]
     pub(crate) fn is_closed(&self) -> bool {
-        self.inner.check().is_err_and(|error| error.kind() == ErrorKind::Closed)
+        self.has_failed() && self.inner.stopped().kind() == ErrorKind::Closed
     }
 
     /// Fails if the partition was closed or deleted. In a cluster, the other brokers say whether it takes records.
@@ -443,6 +444,7 @@ impl Partition {
     }
 
     /// Whether the partition takes no more records: it is closed, or a write has failed.
+    #[inline]
     pub(crate) fn has_failed(&self) -> bool {
         self.inner.has_failed()
     }
@@ -769,6 +771,7 @@ debug!(Partition, |log| id: log.inner.id, path: log.inner.directory.path(), end:
 type Locks<'a> = (RwLockWriteGuard<'a, Cuts>, MutexGuard<'a, Writer>);
 
 impl Inner {
+    #[inline]
     fn has_failed(&self) -> bool {
         self.is_stopped.load(Ordering::Acquire)
     }
