@@ -9,6 +9,7 @@ use annals::disk::RealDirectory;
 use annals::{Broker, BrokerOptions, Durability, Maintenance, Partition, Producer, Record, Topic, TopicOptions, TopicPartition};
 use std::error::Error;
 use std::fmt::Write;
+use std::hint::black_box;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -107,15 +108,15 @@ fn run(workload: &str, directory: &Path) -> Result<()> {
     match workload {
         "append" => {
             let log = open_log(directory)?;
-            measured(|| append(&log, 1))
+            measured(|| append::<1>(&log))
         }
         "append-batch" => {
             let log = open_log(directory)?;
-            measured(|| append(&log, BATCH))
+            measured(|| append::<BATCH>(&log))
         }
         "read" | "read-batch" => {
             let log = open_log(directory)?;
-            append(&log, if workload == "read" { 1 } else { BATCH })?;
+            if workload == "read" { append::<1>(&log) } else { append::<BATCH>(&log) }?;
             measured(|| {
                 let mut bytes = 0;
                 for records in log.read(0) {
@@ -153,9 +154,15 @@ fn open_log(directory: &Path) -> Result<Partition> {
     Ok(Partition::options().durability(Durability::Written).maintenance(Maintenance::Manual).open(directory)?)
 }
 
-fn append(log: &Partition, batch_records: usize) -> Result<()> {
-    for _ in 0..RECORDS / batch_records {
-        log.append((0..batch_records).map(|_| Record::new(&VALUE))).wait()?;
+/// A record whose value and length the compiler does not know, as in a real program.
+fn record() -> Record<'static> {
+    Record::new(black_box(&VALUE[..]))
+}
+
+/// Appends batches of `COUNT` records.
+fn append<const COUNT: usize>(log: &Partition) -> Result<()> {
+    for _ in 0..RECORDS / COUNT {
+        log.append((0..COUNT).map(|_| record())).wait()?;
     }
     Ok(())
 }
@@ -170,7 +177,7 @@ fn open_broker(directory: &Path, linger: Duration) -> Result<(Broker, Topic, Pro
 
 fn send(producer: &Producer, topic: &Topic) -> Result<()> {
     for _ in 0..RECORDS {
-        producer.send(topic, Record::new(&VALUE))?;
+        producer.send(topic, record())?;
     }
     Ok(producer.flush().wait()?)
 }

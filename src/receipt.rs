@@ -213,12 +213,17 @@ impl<T: Clone> Receipt<T> {
     /// # Errors
     /// The error of the call that returned this receipt, for example [`Partition::append`](crate::Partition::append). After `Io` or
     /// `OutcomeUnknown`, the records may be stored or not.
-    #[inline]
+    #[inline(always)]
     pub fn wait(self) -> Result<T> {
         match self.0 {
             State::Done(result) => result,
-            _ => self.finish(None).map(|result| result.expect("it blocks without a waker")),
+            state => Self(state).block(),
         }
+    }
+
+    #[inline(never)]
+    fn block(self) -> Result<T> {
+        self.finish(None).map(|result| result.expect("it blocks without a waker"))
     }
 
     /// Blocks until the work is done or the time is over.

@@ -172,7 +172,11 @@ impl Partition {
     /// empty.
     #[inline]
     pub fn append_batch(&self, batch: &mut Batch) -> Receipt {
-        self.append_any(self.durability(), batch, None)
+        if self.is_replicated() {
+            return self.append_on_all(batch, None);
+        }
+        let stored = self.store(batch, None).inspect(|_| self.wake_readers());
+        stored.map_or_else(|error| self.refused(error, None), |records| self.receipt(self.durability(), records))
     }
 
     #[inline(always)]
@@ -186,18 +190,12 @@ impl Partition {
         for record in records {
             batch.push(&record);
         }
-        let receipt = self.append_any(durability, &mut batch, expected_end);
-        batch.keep_as_spare();
-        receipt
-    }
-
-    #[inline]
-    fn append_any(&self, durability: Durability, batch: &mut Batch, expected_end: Option<u64>) -> Receipt {
         if self.is_replicated() {
-            return self.append_on_all(batch, expected_end);
+            return self.append_on_all(&mut batch, expected_end);
         }
-        match self.store(batch, expected_end) {
+        match self.store(&mut batch, expected_end) {
             Ok(records) => {
+                batch.keep_as_spare();
                 self.wake_readers();
                 self.receipt(durability, records)
             }
@@ -263,8 +261,8 @@ impl Partition {
         let mut writer = inner.writer.lock();
         inner.check()?;
         let offset = inner.end.get();
-        if expected_end.is_some_and(|expected_end| expected_end != offset) {
-            bail!(Conflict, "the log ends at offset {offset}");
+        if expected_end.unwrap_or(offset) != offset {
+            bail!(Conflict, "the log ends at offset {}", inner.end.get());
         }
         let Some(next_offset) = inner.append(&mut writer, batch.framed(offset), now, None)? else { return Ok(None) };
         inner.end.set_locked(next_offset);

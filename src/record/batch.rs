@@ -95,7 +95,7 @@ pub struct Batch {
 thread_local! {
     /// An empty batch with memory. With new memory, a small append takes nearly twice as many instructions.
     ///
-    /// It is taken out while it is used, because the user's iterator or waker may panic, or append as well.
+    /// It is taken out while it is used, because the user's iterator may panic, or append as well.
     static SPARE: Cell<Option<Box<Batch>>> = const { Cell::new(None) };
 }
 
@@ -119,17 +119,16 @@ impl Batch {
     }
 
     /// An empty batch, in the memory of this thread's last one if that was kept.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn take_spare() -> Box<Self> {
         // This fails while the thread ends.
         SPARE.try_with(Cell::take).unwrap_or_default().unwrap_or_default()
     }
 
-    /// Keeps the memory for the next append of this thread.
-    #[inline]
-    pub(crate) fn keep_as_spare(mut self: Box<Self>) {
+    /// Keeps an empty batch for the next append of this thread.
+    #[inline(always)]
+    pub(crate) fn keep_as_spare(self: Box<Self>) {
         if self.buffer.len() <= SPARE_LEN_MAX {
-            self.clear();
             let _ = SPARE.try_with(|spare| spare.set(Some(self)));
         }
     }
@@ -146,28 +145,33 @@ impl Batch {
     /// }
     /// assert_eq!(log.append_batch(&mut batch).wait()?.next_offset(), 100);
     #[doc = example!(end)]
-    #[inline]
+    #[inline(always)]
     pub fn push(&mut self, record: &Record<'_>) {
-        if record.timestamp.is_none() {
-            self.untimed += 1;
-            self.add(record, 0);
-        } else {
-            self.push_at(record, Timestamp::default());
-        }
+        self.untimed += usize::from(record.timestamp.is_none());
+        let timestamp_delta = record.timestamp.map_or(0, |timestamp| self.note_timestamp(timestamp));
+        self.add(record, timestamp_delta);
     }
 
     /// Adds a record. `now` is its timestamp if it has none of its own.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn push_at(&mut self, record: &Record<'_>, now: Timestamp) {
-        let timestamp = record.timestamp.unwrap_or(now).as_millis();
+        self.push(&record.timestamp(record.timestamp.unwrap_or(now)));
+    }
+
+    /// Notes the timestamp of the next record. Returns how many milliseconds it comes after that of the batch.
+    #[inline]
+    fn note_timestamp(&mut self, timestamp: Timestamp) -> i64 {
+        let timestamp = timestamp.as_millis();
         if self.count == 0 {
             (self.base_timestamp, self.max_timestamp) = (timestamp, timestamp);
         }
         self.max_timestamp = self.max_timestamp.max(timestamp);
-        self.add(record, timestamp.wrapping_sub(self.base_timestamp));
+        timestamp.wrapping_sub(self.base_timestamp)
     }
 
     /// Adds a record whose timestamp comes so many milliseconds after that of the batch.
+    ///
+    /// Most callers know whether there are a key and headers. Inlined there, this takes half as many instructions.
     #[inline(always)]
     fn add(&mut self, record: &Record<'_>, timestamp_delta: i64) {
         self.lacks_keys |= record.key.is_none();
@@ -258,11 +262,11 @@ impl Batch {
             TimestampSource::Append => (APPEND_TIME, now.as_millis()),
         };
         let batch = &mut self.buffer[FRAME_LEN..self.end];
+        let header = batch.first_chunk_mut::<BATCH_HEADER_LEN>().expect("a batch with records has a header");
         // Within a millisecond, small batches often have the same header. Storing it again would stall the processor when the checksum reads it.
         let fields = (self.count as u32, self.base_timestamp, max_timestamp, attributes);
         if self.header_fields != fields {
             self.header_fields = fields;
-            let header = batch.first_chunk_mut::<BATCH_HEADER_LEN>().expect("a batch with records has a header");
             header[MAGIC] = VERSION;
             put(header, ATTRIBUTES, attributes.to_be_bytes());
             put(header, LAST_OFFSET_DELTA, (self.count as u32 - 1).to_be_bytes());
@@ -279,8 +283,10 @@ impl Batch {
     /// The frame and the finished batch, whose first record gets `offset`.
     #[inline]
     pub(crate) fn framed(&mut self, offset: u64) -> &mut [u8] {
-        put(&mut self.buffer, FRAME_LEN, offset.to_be_bytes());
-        &mut self.buffer[..self.end]
+        let framed = &mut self.buffer[..self.end];
+        // With this one check, the compiler leaves out those of all fields.
+        put(&mut framed[..FRAME_LEN + BATCH_HEADER_LEN], FRAME_LEN, offset.to_be_bytes());
+        framed
     }
 }
 
@@ -359,7 +365,8 @@ fn put_varint(to: &mut [u8], at: usize, value: u64) -> usize {
         return at + 1;
     }
     if value < 0x4000 {
-        put(to, at, [value as u8 | 0x80, (value >> 7) as u8]);
+        // Adding the upper seven bits once more moves them into the second byte.
+        put(to, at, (((value + (value & !0x7f)) | 0x80) as u16).to_le_bytes());
         return at + 2;
     }
     // A varint has at most 10 bytes. The compiler can leave out checks if it knows that.
