@@ -5,7 +5,7 @@ use rustix::time::{ClockId, clock_gettime};
 use std::cell::Cell;
 use std::fmt;
 use std::ops::{Add, Sub};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// The source of time: the system, or a test.
@@ -143,20 +143,21 @@ pub(crate) fn millis(duration: Duration) -> i64 {
 }
 
 thread_local! {
-    /// What the system said last, and the tick up to which that is right.
+    /// What the system said last, and the tick up to which that is right. 0: the system has to be asked each time.
     static LAST: Cell<(Timestamp, u64)> = const { Cell::new((Timestamp(0), 0)) };
 }
 
 /// The same as `SystemTime::now().into()`. Each record asks for it, so the system is only asked when a millisecond may be over.
 #[inline]
 fn time_of_day() -> Timestamp {
-    let (ticks, (last, end)) = (ticks(), LAST.get());
+    let (last, end) = LAST.get();
     // If the counter was set back, the difference is large as well.
-    if ticks.is_some_and(|ticks| end.wrapping_sub(ticks) < NANOS_PER_MILLI) { last } else { ask_system(ticks) }
+    if end != 0 && end.wrapping_sub(ticks()) < NANOS_PER_MILLI { last } else { ask_system() }
 }
 
 #[cold]
-fn ask_system(ticks: Option<u64>) -> Timestamp {
+fn ask_system() -> Timestamp {
+    let ticks = HAS_STEADY_TICKS.then(ticks);
     let time = clock_gettime(ClockId::Realtime);
     let nanos = time.tv_nsec as u64;
     let now = Timestamp::from_millis(time.tv_sec * 1000 + (nanos / NANOS_PER_MILLI) as i64);
@@ -168,23 +169,24 @@ fn ask_system(ticks: Option<u64>) -> Timestamp {
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
 
-/// The processor's counter, if Linux takes the time from it as well, so that it is steady and the same on all processors. Reading it takes a
-/// third of the time of `clock_gettime`, which is a sixth of an append.
+/// Whether Linux takes the time from the processor's counter. Then the counter is steady, and the same on all processors.
+static HAS_STEADY_TICKS: LazyLock<bool> = LazyLock::new(|| {
+    let source = "/sys/devices/system/clocksource/clocksource0/current_clocksource";
+    cfg!(target_arch = "x86_64") && std::fs::read(source).is_ok_and(|name| name.trim_ascii() == b"tsc")
+});
+
+/// The processor's counter. Reading it takes a third of the time of `clock_gettime`, which is a sixth of an append.
 #[cfg(target_arch = "x86_64")]
 #[allow(unsafe_code, reason = "an instruction that only reads")]
 #[inline]
-fn ticks() -> Option<u64> {
-    static IS_STEADY: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
-        let source = std::fs::read("/sys/devices/system/clocksource/clocksource0/current_clocksource");
-        source.is_ok_and(|name| name.trim_ascii() == b"tsc")
-    });
+fn ticks() -> u64 {
     // SAFETY: each of these processors has the instruction.
-    IS_STEADY.then(|| unsafe { std::arch::x86_64::_rdtsc() })
+    unsafe { std::arch::x86_64::_rdtsc() }
 }
 
 #[cfg(not(target_arch = "x86_64"))]
-fn ticks() -> Option<u64> {
-    None
+fn ticks() -> u64 {
+    0
 }
 
 /// A moment in milliseconds since 1970-01-01 00:00 UTC, negative before.
