@@ -396,6 +396,26 @@ fn a_batch_lingers_until_it_is_due_full_or_awaited() {
     assert_eq!(log.log_end_offset(), 9, "dropping a producer appends what lingers");
 }
 
+#[test]
+fn a_record_behind_lingering_ones_is_checked_like_the_first() {
+    let broker = open(&SimDisk::new(1)).unwrap();
+    let options = TopicOptions::new().batch_bytes_max(2000).compaction(annals::Compaction::ByKey(SECOND));
+    let topic = broker.create_topic("t", options).unwrap();
+    let producer = broker.producer().linger(SECOND).build().unwrap();
+    let good = Record::new("good").key("k");
+    for (wrong, expected) in [(Record::new("no key"), ErrorKind::InvalidInput), (good.key(&[7; 3000]), ErrorKind::TooLarge)] {
+        let receipt = producer.send(&topic, good).unwrap();
+        assert_eq!(kind(producer.send(&topic, wrong)), expected);
+        receipt.wait().unwrap();
+    }
+    // Together, these are too large for one batch.
+    (0..500).for_each(|_| drop(producer.send(&topic, good).unwrap()));
+    producer.flush().wait().unwrap();
+    producer.send(&topic, good).unwrap();
+    broker.delete_topic("t").unwrap();
+    assert_eq!(kind(producer.send(&topic, good)), ErrorKind::NotFound);
+}
+
 // SEMANTICS 26, 28
 #[test]
 fn no_record_overtakes_one_that_failed() {

@@ -44,6 +44,34 @@ const PROMISES: [(&str, Promise); 20] = [
     ("`disk_bytes_max` deletes old records, or refuses new ones", disk_bytes_max),
 ];
 
+/// A thread uses the memory of one append for the next one.
+#[test]
+fn no_append_gets_records_of_another_one() {
+    struct AppendsOnDrop(Partition);
+    impl Drop for AppendsOnDrop {
+        fn drop(&mut self) {
+            drop(self.0.append([Record::new("last")]));
+        }
+    }
+    thread_local!(static LAST: std::cell::Cell<Option<AppendsOnDrop>> = const { std::cell::Cell::new(None) });
+    let log = Partition::options().maintenance(Maintenance::Manual).open_in(SimDisk::new(1).root()).unwrap();
+    let reader = log.read(0);
+    let thread = std::thread::spawn(move || {
+        // First, so that it is dropped after the memory of the appends.
+        LAST.set(Some(AppendsOnDrop(log.clone())));
+        log.append([Record::new("first")]).wait().unwrap();
+        assert_eq!(log.append_if(0, [Record::new("refused")]).wait().unwrap_err().kind(), ErrorKind::Conflict);
+        log.append([Record::new("second")]).wait().unwrap();
+        let panics = [Some("before a panic"), None].into_iter().map(|value| Record::new(value.unwrap()));
+        assert!(std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| log.append(panics))).is_err());
+        log.append([Record::new("outer"); 2].into_iter().inspect(|_| drop(log.append([Record::new("inner")])))).wait().unwrap();
+    });
+    thread.join().unwrap();
+    let records: Vec<_> = reader.map(Result::unwrap).collect();
+    let values: Vec<_> = records.iter().flatten().map(|record| str::from_utf8(record.value()).unwrap()).collect();
+    assert_eq!(values, ["first", "second", "inner", "inner", "outer", "outer", "last"]);
+}
+
 /// The clock stands still, so no sync is due by its time.
 #[test]
 fn the_background_thread_syncs_before_appends_have_to() {
