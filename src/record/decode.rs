@@ -1,7 +1,8 @@
 //! The records of a batch: checks all their fields, and notes where keys and values lie. `docs/format.md` describes a record byte by byte.
 //!
 //! Most records are *short*: they have a value and no headers, and their numbers take few bytes. They are decoded by a faster function than
-//! the others. Tests and a fuzzer compare both with the decoder in `naive.rs`.
+//! the others. Short records of one size and one time, with consecutive offsets, are a *run*: only the first one is decoded, and the others
+//! are compared with it. Tests and a fuzzer compare all three ways with the decoder in `naive.rs`.
 
 use super::Header;
 use super::batch::{BATCH_HEADER_LEN, BatchRef, NULL};
@@ -9,6 +10,8 @@ use crate::clock::Timestamp;
 
 /// Length, attributes, timestamp, offset, lengths of key and value, count of headers: each has a byte at least.
 const RECORD_LEN_MIN: usize = 7;
+/// Among fewer records, looking for a run takes longer than it saves.
+const RUN_MIN: usize = 8;
 
 /// A record that was decoded.
 #[derive(Clone, Copy, Debug, Default)]
@@ -54,13 +57,37 @@ impl Decoder<'_> {
     /// Adds `count` records to `entries`. `None`: one of them is wrong.
     #[inline(never)]
     fn add_to(mut self, entries: &mut Vec<Entry>, count: usize) -> Option<Self> {
-        let first = entries.len();
-        entries.resize_with(first + count, Entry::default);
-        // If a record is not short, those behind it are probably not short either.
-        for entry in self.fill_short(&mut entries[first..]) {
+        let end = entries.len() + count;
+        // If a record does not fit one of the faster ways, those behind it probably do not either.
+        while end - entries.len() >= RUN_MIN && self.add_run(entries, end - entries.len()).is_some() {}
+        let rest = entries.len();
+        entries.resize_with(end, Entry::default);
+        for entry in self.fill_short(&mut entries[rest..]) {
             *entry = self.next()?;
         }
         Some(self)
+    }
+
+    /// Adds a run of up to `count_max` records to `entries`. `None`: no run begins here. Then nothing is changed.
+    #[inline(never)]
+    fn add_run(&mut self, entries: &mut Vec<Entry>, count_max: usize) -> Option<()> {
+        let start = self.at as usize;
+        let (body_len, body) = short_number(self.buffer, start)?;
+        if short_number(self.buffer, body + body_len)?.0 != body_len {
+            // Most batches without a run are found out here, at little cost.
+            return None;
+        }
+        let first = self.clone().next_short()?;
+        let places = [first.key.start(), first.key.end(), first.value.start(), first.value.end()].map(|at| at - start);
+        let count = run_len(&self.buffer[start..], places, count_max).filter(|count| *count >= RUN_MIN)?;
+        let (len, mut next) = (first.value.end + 1 - self.at, first);
+        entries.extend((0..count).map(move |_| {
+            let entry = next;
+            next = Entry { offset: entry.offset + 1, key: entry.key.moved(len), value: entry.value.moved(len), ..entry };
+            entry
+        }));
+        (self.at, self.next_offset) = (self.at + count as u32 * len, first.offset + count as u64);
+        Some(())
     }
 
     /// Decodes records as long as they are short. Returns the entries that are left.
@@ -131,6 +158,28 @@ impl Decoder<'_> {
     }
 }
 
+/// Counts the records of the run at the start of `bytes`. The first record is good, and has its key and its value at these places.
+#[inline(never)]
+fn run_len(bytes: &[u8], [key_at, key_end, value_at, value_end]: [usize; 4], count_max: usize) -> Option<usize> {
+    // The head is all that comes before the key. The rest is the length of the value, in one or two bytes, and the count of headers.
+    let mask = u64::MAX >> (8 * 8_usize.checked_sub(key_at)?);
+    let head = |record: &[u8]| record.first_chunk().map(|word| u64::from_le_bytes(*word) & mask);
+    let rest = |record: &[u8]| (record[key_end], record[value_at - 1], record[value_end]);
+    // The first byte of the offset grows by two for each record. The run ends before its 7 bits overflow.
+    let (_, offset_at) = varint(bytes, short_number(bytes, 0)?.1 + 1, 28)?;
+    let count_max = count_max.min(64 - usize::from(bytes[offset_at] & 0x7f) / 2);
+    let mut records = bytes.get(..count_max * (value_end + 1))?.chunks_exact(value_end + 1);
+    let first = records.next()?;
+    let (mut expected_head, expected_rest) = (head(first)?, rest(first));
+    for (index, record) in records.enumerate() {
+        expected_head += 2 << (8 * offset_at);
+        if head(record) != Some(expected_head) || rest(record) != expected_rest {
+            return Some(1 + index);
+        }
+    }
+    Some(count_max)
+}
+
 /// 0, 1, 2, 3 become 0, -1, 1, -2.
 fn unzigzag(value: u64) -> i64 {
     (value >> 1) as i64 ^ -((value & 1) as i64)
@@ -190,6 +239,12 @@ impl Span {
             (NULL, at) => Some(Self::new(at, None)),
             (code, at) => (code & 1 == 0).then(|| Self::new(at, Some((code >> 1) as usize))),
         }
+    }
+
+    /// The same place in the next record, which begins `len` bytes later.
+    #[inline(always)]
+    fn moved(self, len: u32) -> Self {
+        Self { start: self.start.saturating_add(len), end: self.end + len }
     }
 
     /// Where the bytes begin, or would begin.

@@ -220,6 +220,33 @@ fn short_records_are_decoded_like_others() {
     }
 }
 
+/// In a run, only the first record is decoded. A change anywhere in another one has to end the run, or be harmless.
+#[test]
+fn runs_are_decoded_like_other_records() {
+    for (key_len, value_len) in [(None, 0), (None, 1), (Some(0), 3), (Some(2), 64), (Some(64), 1)] {
+        let record = Plain { key: key_len.map(|len| vec![0; len]), value: Some(vec![0; value_len]), ..Plain::default() };
+        let records: Vec<_> = (0..140).map(|offset| Plain { offset, ..record.clone() }).collect();
+        let batch = build(&records, TimestampSource::Producer);
+        assert_eq!(real(&batch).unwrap(), records);
+        let start_of = |index| build(&records[..index], TimestampSource::Producer).len();
+        // Counting on in the first byte of the offset would make it the first of two.
+        let mut overflowed = build(&records[..64], TimestampSource::Producer);
+        overflowed.extend_from_within(start_of(63)..);
+        *overflowed[start_of(64) + 2..].iter_mut().find(|byte| **byte == 126).unwrap() = 128;
+        put(&mut overflowed, COUNT, 65_u32.to_be_bytes());
+        put(&mut overflowed, LAST_OFFSET_DELTA, 64_u32.to_be_bytes());
+        compare(&overflowed);
+        // From record 64 on, the offset has two bytes. In record 128, its first byte begins again.
+        for at in [20, 64, 128].into_iter().flat_map(|index| start_of(index)..start_of(index + 1)) {
+            for bit in [1, 2, 0x80] {
+                let mut changed = batch.clone();
+                changed[at] ^= bit;
+                compare(&changed);
+            }
+        }
+    }
+}
+
 #[test]
 fn hostile_numbers_are_refused() {
     let header = &golden("plain")[..BATCH_HEADER_LEN];
