@@ -507,20 +507,28 @@ impl Segment {
     /// Takes over index and footer. Returns `false` if one of them is missing or damaged.
     pub(crate) fn read_sealed(&self) -> Result<bool> {
         let Some(footer) = self.footer()? else { return Ok(false) };
-        let end = u32_at(&footer, 24);
-        let mut entries = vec![0; self.file_len()?.saturating_sub(end + FOOTER_LEN) as usize];
-        self.file.read_at(&mut entries, end.into())?;
-        if crc32fast::hash(&entries) != u32_at(&footer, 36) || !entries.len().is_multiple_of(INDEX_ENTRY_LEN) {
-            return Ok(false);
-        }
-        *self.index.write() = Index { entries, from: u32_at(&footer, 28) };
-        self.end_at(end, u64_at(&footer, 8), u64_at(&footer, 16) as i64, u32_at(&footer, 32));
+        Ok(self.stored_index(&footer)?.map(|index| self.take_over(&footer, index)).is_some())
+    }
+
+    /// Like [`Segment::read_sealed`], for a complete segment: the index is read when it is first needed.
+    pub(crate) fn read_footer(&self) -> Result<bool> {
+        let Some(footer) = self.footer()? else { return Ok(false) };
+        self.take_over(&footer, Index { entries: Vec::new(), from: u32_at(&footer, 24) });
         Ok(true)
     }
 
-    /// The offset behind the last batch, if the segment was sealed.
-    pub(crate) fn sealed_next_offset(&self) -> Result<Option<u64>> {
-        Ok(self.footer()?.map(|footer| u64_at(&footer, 8)))
+    fn take_over(&self, footer: &[u8], index: Index) {
+        *self.index.write() = index;
+        self.end_at(u32_at(footer, 24), u64_at(footer, 8), u64_at(footer, 16) as i64, u32_at(footer, 32));
+    }
+
+    /// The index in front of `footer`, unless it is damaged.
+    fn stored_index(&self, footer: &[u8]) -> Result<Option<Index>> {
+        let end = u32_at(footer, 24);
+        let mut entries = vec![0; self.file_len()?.saturating_sub(end + FOOTER_LEN) as usize];
+        self.file.read_at(&mut entries, end.into())?;
+        let is_good = crc32fast::hash(&entries) == u32_at(footer, 36) && entries.len().is_multiple_of(INDEX_ENTRY_LEN);
+        Ok(is_good.then(|| Index { entries, from: u32_at(footer, 28) }))
     }
 
     /// The last bytes of the file, if they are a good footer.
@@ -638,9 +646,16 @@ impl Segment {
         Ok(count.checked_sub(1).map(|last| IndexEntry::get(&entries[last])))
     }
 
-    /// Adds the entries that are missing in the index, by reading the batches.
+    /// Adds the entries that are missing in the index. If the file does not have them, its batches are read.
     fn complete_index(&self) -> Result<()> {
         let from = self.index.read().from;
+        if self.name().is_complete()
+            && let Some(footer) = self.footer()?
+            && let Some(index) = self.stored_index(&footer)?.filter(|index| index.from == HEADER_LEN)
+        {
+            *self.index.write() = index;
+            return Ok(());
+        }
         let (mut frames, mut entries) = (Frames::new(HEADER_LEN), Vec::new());
         let (mut max_timestamp, mut last_append) = (Timestamp::from_millis(i64::MIN), 0);
         // What lies behind damaged batches is found as well.
@@ -655,7 +670,7 @@ impl Segment {
         }
         let mut index = self.index.write();
         if index.from == from {
-            if from == self.end() {
+            if from == self.end() && self.last_append() == u32::MAX {
                 // The segment was opened by its end alone.
                 self.max_timestamp.store(max_timestamp.as_millis(), Ordering::Relaxed);
                 self.last_append.store(last_append, Ordering::Relaxed);

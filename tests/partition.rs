@@ -1186,3 +1186,22 @@ fn lookups_work_beside_deletion_and_truncation() {
         }
     });
 }
+
+#[test]
+fn a_lookup_uses_the_index_of_a_complete_segment_unless_it_is_damaged() -> annals::Result<()> {
+    let disk = SimDisk::new(1);
+    let log = Partition::options().maintenance(Maintenance::Manual).segment_bytes_max(4 << 20).open_in(disk.root())?;
+    (0..100).for_each(|_| drop(log.append([Record::new(&[7; 50_000])])));
+    log.flush().wait()?;
+    log.maintain()?;
+    let reads_of_lookup = || {
+        let before = disk.count(Operation::Read);
+        assert_eq!(log.read(80).next().unwrap().unwrap().first().unwrap().offset(), 80);
+        disk.count(Operation::Read) - before
+    };
+    assert!(reads_of_lookup() < 15);
+    let (name, len) = disk.files().into_iter().find(|(name, _)| name.ends_with(".log")).unwrap();
+    disk.flip_bit(name, len - 100, 0)?;
+    assert!(reads_of_lookup() > 30);
+    Ok(())
+}

@@ -473,7 +473,8 @@ impl Inner {
     /// Opens a segment that is not in use. `next_base` is where it has to end.
     pub(super) fn open_segment(file: Arc<dyn File>, name: Name, next_base: Option<u64>) -> Result<Arc<Segment>> {
         let segment = Segment::open(file, name)?;
-        if !segment.read_sealed()? {
+        let is_sealed = if name.is_complete() { segment.read_footer() } else { segment.read_sealed() }?;
+        if !is_sealed {
             segment.scan(None, u64::MAX)?;
         }
         match next_base {
