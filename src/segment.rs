@@ -378,7 +378,11 @@ impl Segment {
         if rest > CLEARED_MAX || len > len_max {
             return self.cut(end).map(|()| end);
         }
-        self.file.write_at(&vec![0; rest], end.into())?;
+        // Getting new memory for all zeros would take longer than several writes.
+        let zeros = vec![0; rest.min(32 << 10)];
+        for position in (end..len).step_by(zeros.len().max(1)) {
+            self.file.write_at(&zeros[..zeros.len().min((len - position) as usize)], position.into())?;
+        }
         Ok(len)
     }
 
