@@ -922,3 +922,51 @@ fn automatic_commits_keep_a_group_that_has_nothing_to_read() {
         world.pass(NOW);
     }
 }
+
+/// Two members that have begun to work on one of two partitions each, one second after the other.
+fn two_members_at_work(world: &World, record_count: usize) -> [Consumer; 2] {
+    let topic = world.topic("t", 2);
+    (0..2).for_each(|number| drop(topic.partition(number).unwrap().append(vec![Record::new("job"); record_count]).wait()));
+    let mut members = [(); 2].map(|()| world.member("t").poll_records_max(1).build().unwrap());
+    for member in &mut members {
+        assert_eq!(member.poll(NOW).unwrap().len(), 1);
+        world.pass(SECOND);
+    }
+    members
+}
+
+#[test]
+fn a_group_advances_although_all_its_members_are_late() {
+    let world = World::new();
+    let mut members = two_members_at_work(&world, 10);
+    for _ in 0..5 {
+        (0..13).for_each(|_| world.pass(SECOND));
+        for member in &mut members {
+            member.commit().wait().unwrap();
+            assert_eq!(member.poll(NOW).unwrap().len(), 1);
+            world.pass(SECOND);
+        }
+    }
+    assert_eq!([world.committed("t", 0), world.committed("t", 1)], [Some(5); 2]);
+}
+
+#[test]
+fn a_member_that_was_late_takes_over_from_one_that_never_returns() {
+    // It is late again, or polls in time, or has nothing to do.
+    for pauses in [&[15][..], &[6, 6], &[]] {
+        let world = World::new();
+        let [mut slow, stuck] = two_members_at_work(&world, 1);
+        world.pass(13 * SECOND);
+        slow.poll(NOW).unwrap();
+        assert_eq!(slow.assignment().len(), 1);
+        for seconds in pauses {
+            world.pass(*seconds * SECOND);
+            slow.poll(NOW).unwrap();
+        }
+        if pauses.is_empty() {
+            assert!(slow.poll_recv(&mut Context::from_waker(Waker::noop())).is_ready());
+        }
+        assert_eq!(slow.assignment().len(), 2, "{pauses:?}");
+        assert_eq!(stuck.commit().wait().unwrap_err().kind(), ErrorKind::Fenced);
+    }
+}

@@ -7,7 +7,7 @@
 //! ```text
 //!     a member comes, leaves or is late   ->  the assignor names a target for each partition
 //!     the owner polls                     ->  it hears what it has to give up, and releases that
-//!     the target polls                    ->  it becomes the owner of what is free
+//!     the target polls                    ->  it becomes the owner of what is free, or belongs to a late member
 //! ```
 //!
 //! So a partition has one owner or none, and only what moves is given up. A member of another process would take the same steps.
@@ -15,6 +15,7 @@
 use crate::group::{Assignor, GroupState, MemberDescription};
 use crate::{Error, ErrorKind, Result, TopicPartition};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
@@ -55,6 +56,8 @@ struct Member {
     since: Duration,
     /// Its next poll has to look at the partitions.
     has_news: bool,
+    /// The times of the two polls between which it was last late. `None` if it has waited for records since.
+    was_late: Option<Range<Duration>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -63,7 +66,7 @@ enum Presence {
     Waiting,
     /// It has to poll within `poll_interval_max`.
     Working,
-    /// It did not. It keeps the partitions that no other member wants.
+    /// It did not. It keeps its partitions until other members take them.
     Late,
     /// It is static and has left. It keeps its partitions for the `session_timeout`.
     Away,
@@ -117,6 +120,8 @@ pub(crate) struct Members {
     places: BTreeMap<TopicPartition, Place>,
     /// A member has joined since the last assignment. The next poll makes a new one, so a hundred members that join cause one.
     is_outdated: bool,
+    /// Late members may own partitions that have another target.
+    has_late_owners: bool,
     /// Why there is no new assignment.
     failure: Option<Error>,
     /// No member is late before this time.
@@ -165,7 +170,7 @@ impl Members {
         } else {
             self.is_outdated = true;
         }
-        let mut member = Member { profile, presence: Presence::Working, since: now, has_news: true };
+        let mut member = Member { profile, presence: Presence::Working, since: now, has_news: true, was_late: None };
         member.begin(Presence::Working, now, &mut self.next_expiry);
         self.members.insert(id, member);
         self.update_topics(facts_of);
@@ -212,12 +217,18 @@ impl Members {
     pub(crate) fn poll(&mut self, id: MemberId, now: Duration) -> Result<Option<Assignment>> {
         let member = self.members.get_mut(&id).ok_or_else(replaced)?;
         let late_by = (member.presence == Presence::Late).then(|| now.saturating_sub(member.since));
+        if late_by.is_some() {
+            member.was_late = Some(member.since..now);
+        }
         member.begin(Presence::Working, now, &mut self.next_expiry);
         if self.is_outdated || late_by.is_some() || self.failure.is_some() {
             self.reassign();
         }
         if let Some(error) = &self.failure {
             return Err(error.clone());
+        }
+        if self.has_late_owners {
+            self.free_for(id, now);
         }
         let Some(member) = self.members.get_mut(&id).filter(|member| member.has_news) else { return Ok(None) };
         let mut assignment = Assignment { late_by, ..Assignment::default() };
@@ -237,6 +248,26 @@ impl Members {
         Ok(Some(assignment))
     }
 
+    /// Takes those partitions away from late members that the member `id` shall have.
+    fn free_for(&mut self, id: MemberId, now: Duration) {
+        let (member, mut is_freed) = (&self.members[&id], false);
+        // Who was late just now spares those that are no later. Otherwise slow members would take each other's partitions for ever.
+        let was_late = member.was_late.as_ref().filter(|late| now.saturating_sub(late.end) < member.profile.poll_interval_max);
+        self.has_late_owners = false;
+        for place in self.places.values_mut().filter(|place| place.target.is_some()) {
+            let owner = place.owner.and_then(|owner| self.members.get(&owner.member));
+            let Some(owner) = owner.filter(|owner| owner.presence == Presence::Late) else { continue };
+            if place.target == Some(id) && was_late.is_none_or(|late| owner.since < late.start) {
+                (place.owner, is_freed) = (None, true);
+            } else {
+                self.has_late_owners = true;
+            }
+        }
+        if is_freed {
+            self.call(id);
+        }
+    }
+
     /// The member waits for records. It cannot be late until [`Members::work`] is called.
     pub(crate) fn wait(&mut self, id: MemberId) {
         let Some(member) = self.members.get_mut(&id) else { return };
@@ -245,6 +276,10 @@ impl Members {
             self.wakers.push(member.profile.waker.clone());
         } else {
             member.presence = Presence::Waiting;
+            if member.was_late.take().is_some() && self.has_late_owners {
+                // Now it has time for the partitions of those that it has spared.
+                self.call(id);
+            }
         }
     }
 
@@ -428,8 +463,10 @@ impl Members {
             if let Some(owner) = place.owner.filter(|owner| place.target != Some(owner.member)) {
                 match self.members.get(&owner.member).map(|member| member.presence) {
                     Some(Presence::Waiting | Presence::Working) => called.push(owner.member),
-                    Some(Presence::Late)
-                        if place.target.is_none() && self.share.as_ref().is_none_or(|all| all.contains(partition)) => {}
+                    Some(Presence::Late) if self.share.as_ref().is_none_or(|all| all.contains(partition)) => {
+                        self.has_late_owners = true;
+                        called.extend(place.target);
+                    }
                     _ => place.owner = None,
                 }
             }
