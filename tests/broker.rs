@@ -1013,3 +1013,14 @@ fn a_reader_beside_the_writer_finds_files_that_were_never_synced() {
         assert_eq!((seen.log_end_offset(), seen.durable_offset()), (end, 1));
     }
 }
+
+#[test]
+fn far_below_the_limit_of_space_a_record_is_in_the_log_when_send_returns() -> Result<()> {
+    let broker = BrokerOptions::new().disk_bytes_max(1 << 40).open_in_memory()?;
+    let (topic, producer) = (broker.create_topic("t", TopicOptions::new().partitions(20))?, broker.producer().build()?);
+    for number in 0..20 {
+        producer.send_to(&topic, number, Record::new("a"))?;
+        assert_eq!(topic.partition(number)?.log_end_offset(), 1);
+    }
+    Ok(())
+}

@@ -141,8 +141,13 @@ impl Shared {
 
     pub(super) fn add(&self, partition: &Arc<Inner>) {
         add_weak(&self.partitions, partition);
-        // Its files have to be measured.
-        self.disk_bytes.fetch_max(self.limits.disk_bytes_max, Relaxed);
+        if self.limits_space() && self.lock.is_some() {
+            match partition.all_facts().into_iter().map(|facts| Ok(facts?.bytes)).sum::<Result<u64>>() {
+                Ok(bytes) => self.disk_bytes.fetch_add(bytes, Relaxed),
+                // The next append measures all files.
+                Err(_) => self.disk_bytes.fetch_max(self.limits.disk_bytes_max, Relaxed),
+            };
+        }
     }
 
     pub(super) fn add_reader(&self, place: &Arc<Place>) {
