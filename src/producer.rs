@@ -387,9 +387,9 @@ impl Producer {
             if open.note_cut(&mut state) {
                 state.truncations = records.truncations;
             }
-            let on_its_way = state.on_its_way.clone();
+            let (on_its_way, error) = (state.on_its_way.clone(), state.error.clone());
             drop(state);
-            Unflushed { open, on_its_way, records }
+            Unflushed { open, on_its_way, error, records }
         });
         let unflushed = Mutex::new(Ok(unflushed.collect()));
         Receipt::pending(Arc::new(Flush { producer: self.inner.clone(), unflushed }), 0)
@@ -472,6 +472,8 @@ struct Unflushed {
     open: Arc<OpenBatch>,
     /// The last batch that the other brokers had not taken yet.
     on_its_way: Option<Arc<SentBatch>>,
+    /// The error that was not reported when the flush began. An earlier flush may take it from the batch meanwhile.
+    error: Option<Error>,
     /// What has to be durable.
     records: Appended,
 }
@@ -481,11 +483,11 @@ impl Pending<()> for Flush {
     fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<()>> {
         let mut result = self.unflushed.lock();
         let unflushed = result.as_mut().map_err(|error| error.clone())?;
-        while let Some(Unflushed { open, on_its_way, records }) = unflushed.last() {
+        while let Some(Unflushed { open, on_its_way, error, records }) = unflushed.last() {
             if !on_its_way.as_ref().is_none_or(|batch| batch.has_result.wait(1, waker)) {
                 return Ok(None);
             }
-            let error = open.state.lock().error.take().inspect(|_| open.log.forget_unflushed());
+            let error = open.state.lock().error.take().inspect(|_| open.log.forget_unflushed()).or_else(|| error.clone());
             let is_done = || Ok(open.durability() == Durability::Written || open.log.wait_durable(records, waker)?);
             let is_done = error.map_or_else(is_done, Err);
             if is_done.is_err() && open.log.is_closed() {

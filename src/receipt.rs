@@ -143,7 +143,9 @@ impl Drop for Refused {
 struct Flushing {
     own: Receipt<()>,
     first_error: FirstError,
-    /// No other flush returns the same error. This one gives the same answer each time that it is asked.
+    /// That error when the flush began. An earlier flush may take it meanwhile.
+    known_error: Option<Error>,
+    /// No later flush returns the same error. This one gives the same answer each time that it is asked.
     result: OnceLock<Result<()>>,
 }
 
@@ -152,7 +154,7 @@ impl Pending<()> for Flushing {
         if self.result.get().is_none()
             && let Some(own) = self.own.finish(waker).transpose()
         {
-            self.result.get_or_init(|| self.first_error.lock().take().map_or(own, Err));
+            self.result.get_or_init(|| self.first_error.lock().take().or_else(|| self.known_error.clone()).map_or(own, Err));
         }
         self.result.get().cloned().transpose()
     }
@@ -161,7 +163,8 @@ impl Pending<()> for Flushing {
 impl Receipt<()> {
     /// The receipt of a flush that is done with this one.
     pub(crate) fn into_flush(self, first_error: FirstError) -> Self {
-        Self::pending(Arc::new(Flushing { own: self, first_error, result: OnceLock::new() }), 0)
+        let known_error = first_error.lock().clone();
+        Self::pending(Arc::new(Flushing { own: self, first_error, known_error, result: OnceLock::new() }), 0)
     }
 }
 

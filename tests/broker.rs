@@ -1024,3 +1024,21 @@ fn far_below_the_limit_of_space_a_record_is_in_the_log_when_send_returns() -> Re
     }
     Ok(())
 }
+
+// SEMANTICS 28
+#[test]
+fn an_earlier_flush_does_not_hide_an_error_from_a_later_one() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let broker = open(&disk)?;
+    let (topic, producer) = (broker.create_topic("t", TopicOptions::new())?, broker.producer().linger(SECOND).build()?);
+    let log = topic.partition(0)?;
+    producer.send(&topic, Record::new("a"))?.wait()?;
+    let earlier = [producer.flush(), log.flush()];
+    disk.set_budget(disk.used_bytes());
+    producer.send(&topic, Record::new(&[7; 12_000]))?;
+    drop(log.append([Record::new(&[7; 12_000])]));
+    let later = [producer.flush(), log.flush()];
+    earlier.into_iter().for_each(|flush| drop(flush.wait()));
+    assert_eq!(later.map(|flush| kind(flush.wait())), [ErrorKind::NoSpace; 2]);
+    producer.flush().wait().and(log.flush().wait())
+}
