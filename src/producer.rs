@@ -171,7 +171,7 @@ impl ProducerOptions {
         if !self.linger.is_zero() {
             self.broker.timer().start()?;
         }
-        let partitions = Partitions { topics: BTreeMap::new(), count: 0, batch_bytes, random: self.broker.fork_random() };
+        let partitions = Partitions { topics: BTreeMap::new(), count: 0, share: 0, random: self.broker.fork_random() };
         Ok(Producer { inner: Arc::new(Inner { options: self, partitions: Mutex::new(partitions) }) })
     }
 }
@@ -273,8 +273,8 @@ struct Partitions {
     /// By the address of the topic's name, which open batches keep alive. A copy of a topic's directory has the same id.
     topics: BTreeMap<usize, TopicBatches>,
     count: usize,
-    /// The size of a full batch. It shrinks as the count grows.
-    batch_bytes: usize,
+    /// The share of `buffer_bytes` that each of them has.
+    share: usize,
     random: Rng,
 }
 
@@ -336,23 +336,23 @@ impl Producer {
         // Called without a lock, because it may be a user's code.
         let partition = partition.or_else(|| options.partitioner.partition_of(topic, record));
         let mut partitions = partitions.lock();
-        let Partitions { topics, batch_bytes, random, .. } = &mut *partitions;
+        let Partitions { topics, share, random, .. } = &mut *partitions;
         let key = topic.name().as_ptr().addr();
         let batches = match topics.get_mut(&key) {
             Some(batches) => batches,
             None => topics.entry(key).or_default(),
         };
         let partition = partition.unwrap_or_else(|| batches.next_sticky(topic, record, options.batch_bytes, random));
-        let (open, batch_bytes) = match batches.open.get(partition as usize) {
-            Some(Some(open)) if !open.is_over() => match open.try_push(record, *batch_bytes) {
+        let (open, share) = match batches.open.get(partition as usize) {
+            Some(Some(open)) if !open.is_over() => match open.try_push(record, options.batch_bytes.min(*share)) {
                 Some(receipt) => return Ok(receipt),
-                None => (open.clone(), *batch_bytes),
+                None => (open.clone(), *share),
             },
             _ => partitions.open(topic, partition, options)?,
         };
         drop(partitions);
         // A partition does not know whether it was closed or its topic was deleted.
-        open.push(record, batch_bytes).map_err(|error| topic.check().err().unwrap_or(error))
+        open.push(record, share).map_err(|error| topic.check().err().unwrap_or(error))
     }
 
     /// Begins to store everything that was sent before this call.
@@ -414,7 +414,7 @@ impl Producer {
 debug!(Producer, |producer| options: producer.inner.options);
 
 impl Partitions {
-    /// Begins to send to a partition. Returns its batch, and the size of a full one.
+    /// Begins to send to a partition. Returns its batch, and its share of the memory.
     #[cold]
     fn open(&mut self, topic: &Topic, partition: u32, options: &ProducerOptions) -> Result<(Arc<OpenBatch>, usize)> {
         if self.count.is_power_of_two() {
@@ -427,8 +427,8 @@ impl Partitions {
         let slots = &mut self.topics.entry(topic.name().as_ptr().addr()).or_default().open;
         slots.resize(slots.len().max(partition as usize + 1), None);
         self.count += usize::from(slots[partition as usize].replace(open.clone()).is_none());
-        self.batch_bytes = options.batch_bytes.min(options.buffer_bytes / self.count);
-        Ok((open, self.batch_bytes))
+        self.share = options.buffer_bytes / self.count;
+        Ok((open, self.share))
     }
 
     fn batches(&self) -> impl Iterator<Item = &Arc<OpenBatch>> {
@@ -528,6 +528,8 @@ struct OpenBatch {
 #[derive(Default)]
 struct State {
     batch: Batch,
+    /// Its share of `buffer_bytes`.
+    share: usize,
     /// The receipts of the batch share this. `None`: the batch is empty.
     sent: Option<Arc<SentBatch>>,
     /// The timer will append what is open then.
@@ -538,6 +540,18 @@ struct State {
     truncations: u64,
     /// An error that `flush` has not reported yet. No later record may overtake those that failed.
     error: Option<Error>,
+}
+
+impl State {
+    /// Empties the batch, and frees the memory that a large record has taken.
+    #[inline]
+    fn clear(&mut self) {
+        self.batch.clear();
+        // The memory grows by doubling, so a batch of the usual size may have more than its share.
+        if self.batch.capacity() / 2 > self.share {
+            self.batch = Batch::new();
+        }
+    }
 }
 
 /// A batch that has receipts. While it is open, it keeps its `OpenBatch` alive, so that it is appended in any case.
@@ -600,13 +614,14 @@ impl OpenBatch {
         Some(Receipt::pending(sent, number))
     }
 
-    /// Appends the record at once, or lets it wait for others until they have `batch_bytes` or the linger is over.
+    /// Appends the record at once, or lets it wait for others until the batch is full or the linger is over.
     #[inline(always)]
-    fn push(self: &Arc<Self>, record: &Record<'_>, batch_bytes: usize) -> Result<Receipt> {
+    fn push(self: &Arc<Self>, record: &Record<'_>, share: usize) -> Result<Receipt> {
+        let batch_bytes = self.options.batch_bytes.min(share);
         let (record_len, len_max) = (record.framed_len_max(), self.log.batch_bytes_max());
         let lingers = !self.options.linger.is_zero() && record_len < batch_bytes.min(len_max);
         // Alone, so that it does not spoil a batch. In a cluster, its error would stop all records behind it.
-        if record.key.is_none() && self.log.needs_keys() || record_len > len_max && self.log.is_replicated() {
+        if record.key.is_none() && self.log.needs_keys() || record_len > len_max {
             self.log.check_record(record)?;
         }
         self.log.wait_for_brokers(self.options.block_max)?;
@@ -617,11 +632,12 @@ impl OpenBatch {
                 let message = format!("an earlier record failed, and `flush` has to report it first: {error}");
                 return Err(Error::new(error.kind(), message));
             }
+            state.share = share;
             if !lingers && state.sent.is_none() && !self.log.is_replicated() {
                 state.batch.push(record);
                 let result = self.log.try_store(&mut state.batch, None);
                 // After an error, or if there was no room, the batch still has the record.
-                state.batch.clear();
+                state.clear();
                 if let Some(records) = result? {
                     drop(state);
                     self.log.wake_readers();
@@ -694,7 +710,7 @@ impl OpenBatch {
 
     /// Tells the receipts what has become of the batch, and makes room for the next one.
     fn complete(&self, mut state: MutexGuard<'_, State>, result: Result<Appended>) {
-        state.batch.clear();
+        state.clear();
         let Some(sent) = state.sent.take() else { return };
         if let Err(error) = &result {
             self.note_error(&mut state, error);
@@ -771,5 +787,23 @@ impl Pending<Stored> for SentBatch {
         let offset = batch.offset + u64::from(number);
         let records = Appended { offset, next_offset: offset + 1, ..batch };
         self.open.log.receipt(self.open.durability(), records).finish(waker)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::TopicOptions;
+
+    #[test]
+    fn large_records_leave_no_memory_behind() -> Result<()> {
+        let broker = Broker::options().open_in_memory()?;
+        let topic = broker.create_topic("t", TopicOptions::new())?;
+        let producer = broker.producer().buffer_bytes(64 << 10).build()?;
+        for (len, is_stored) in [(900_000, true), (20 << 20, false)] {
+            assert_eq!(producer.send(&topic, Record::new(&vec![7; len])).is_ok(), is_stored);
+            assert!(producer.inner.partitions.lock().batches().all(|open| open.state.lock().batch.capacity() <= 64 << 10));
+        }
+        Ok(())
     }
 }

@@ -11,7 +11,10 @@ impl OpenBatch {
         // If the batch before this one has failed on its way, it must not be overtaken.
         let earlier = state.error.clone().map_or(Ok(()), Err);
         match earlier.and_then(|()| self.log.begin_append(&mut state.batch, None, sent.clone())) {
-            Ok(()) => (state.sent, state.on_its_way) = (None, Some(sent)),
+            Ok(()) => {
+                state.clear();
+                (state.sent, state.on_its_way) = (None, Some(sent));
+            }
             Err(error) => self.complete(state, Err(error)),
         }
     }

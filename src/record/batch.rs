@@ -240,6 +240,12 @@ impl Batch {
         (self.end, self.count, self.untimed, self.lacks_keys) = (FRAME_LEN + BATCH_HEADER_LEN, 0, 0, false);
     }
 
+    /// The bytes of memory that the batch has.
+    #[inline]
+    pub(crate) fn capacity(&self) -> usize {
+        self.buffer.capacity()
+    }
+
     /// The length of frame and batch. It must fit into a segment before the batch is finished.
     pub(crate) fn framed_len(&self) -> usize {
         self.end
