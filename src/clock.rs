@@ -289,6 +289,14 @@ fn date(days: i64) -> (i64, i64, i64) {
     (era * 400 + year_of_era + is_next_year, month, day)
 }
 
+/// The time that has passed between two looks at the time of day. It is zero if the clock was obviously set in between.
+pub(crate) fn time_between(earlier: Timestamp, later: Timestamp) -> Duration {
+    /// 2026-01-01. There was no annals before, but a device without a battery shows such a time after each start.
+    const PLAUSIBLE_FROM: Timestamp = Timestamp(1_767_225_600_000);
+    let was_set = later < earlier || earlier < PLAUSIBLE_FROM && later >= PLAUSIBLE_FROM;
+    Duration::from_millis(if was_set { 0 } else { later.0.abs_diff(earlier.0) })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

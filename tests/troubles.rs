@@ -436,3 +436,22 @@ fn there_may_be_more_partitions_than_files() {
         broker.close().unwrap();
     });
 }
+
+/// After each boot, the program runs once with the wrong time, and once with the right one.
+#[test]
+fn many_boots_in_1970_make_nothing_old() -> Result<()> {
+    let (disk, clock) = (SimDisk::new(1), Clock::manual(Timestamp::from_millis(0)));
+    for time in (0..8).flat_map(|boot| [0, 1_800_000_000_000 + boot * 120_000]) {
+        clock.set(Timestamp::from_millis(time));
+        let broker = Broker::options().clock(clock.clone()).maintenance(Maintenance::Manual).open_in(disk.root())?;
+        let log = broker.ensure_topic("t", TopicOptions::new().retention(Retention::Age(7 * DAY)))?.partition(0)?;
+        if log.log_end_offset() == 0 {
+            log.append([Record::new("reading")]).wait()?;
+        }
+        clock.advance(60 * SECOND);
+        log.maintain()?;
+        assert_eq!(log.log_start_offset(), 0);
+        broker.close()?;
+    }
+    Ok(())
+}

@@ -1,6 +1,6 @@
 //! How long records are kept: the age of records, and the rule that says which segments are deleted.
 
-use crate::record::Timestamp;
+use crate::clock::{Timestamp, time_between};
 use std::time::Duration;
 
 /// How long records are kept.
@@ -105,9 +105,8 @@ impl LogClock {
     /// Goes on from `last`: what this clock and the time of day showed when they were last noted. `age` is the shortest one at which
     /// something is deleted.
     pub(crate) fn resume(last: (u32, Timestamp), now: Duration, time_of_day: Timestamp, age: Option<Duration>) -> Self {
-        let closed = u64::try_from(time_of_day.as_millis().saturating_sub(last.1.as_millis())).unwrap_or(0);
         let closed_max = age.map_or(CLOSED_MAX, |age| age / 4);
-        Self { start: Duration::from_secs(last.0.into()) + Duration::from_millis(closed).min(closed_max), set_at: now }
+        Self { start: Duration::from_secs(last.0.into()) + time_between(last.1, time_of_day).min(closed_max), set_at: now }
     }
 
     /// Sets the clock forward to `time`, when a record was appended that was not noted otherwise. The monotonic clock shows `now`.
@@ -159,7 +158,7 @@ mod tests {
     // SEMANTICS 14
     #[test]
     fn a_closed_log_ages_up_to_a_quarter_of_the_retention() {
-        let (noon, week) = (Timestamp::from_millis(1_700_000_000_000), Some(Duration::from_secs(7 * 86_400)));
+        let (noon, week) = (Timestamp::from_millis(1_800_000_000_000), Some(Duration::from_secs(7 * 86_400)));
         let after = |hours: i64| Timestamp::from_millis(noon.as_millis() + hours * 3_600_000);
         for (hours, counted) in [(-5, 0), (0, 0), (24, 24), (42, 42), (43, 42), (1_000_000, 42)] {
             let clock = LogClock::resume((HOUR, noon), Duration::from_secs(77), after(hours), week);
