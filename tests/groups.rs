@@ -970,3 +970,17 @@ fn a_member_that_was_late_takes_over_from_one_that_never_returns() {
         assert_eq!(stuck.commit().wait().unwrap_err().kind(), ErrorKind::Fenced);
     }
 }
+
+#[test]
+fn a_record_of_a_deleted_topic_commits_nothing_in_a_new_one() -> annals::Result<()> {
+    let world = World::new();
+    world.topic("t", 1).partition(0)?.append([Record::new("old")]).wait()?;
+    let mut member = world.member("t").build()?;
+    let old = member.poll(NOW)?;
+    world.broker.delete_topic("t")?;
+    world.topic("t", 1).partition(0)?.append([Record::new("new")]).wait()?;
+    let new = member.poll(NOW)?;
+    assert_eq!(member.commit_through(&old.first().unwrap()).wait().unwrap_err().kind(), ErrorKind::NotFound);
+    assert_eq!(world.committed("t", 0), None);
+    member.commit_through(&new.first().unwrap()).wait()
+}

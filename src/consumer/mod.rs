@@ -487,9 +487,14 @@ impl Consumer {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// As [`commit`](Self::commit).
+    /// As [`commit`](Self::commit). `NotFound` also for a record of a deleted topic, or one that another [`Broker`](crate::Broker) has read.
     pub fn commit_through(&self, record: &RecordRef<'_>) -> Receipt<()> {
-        self.commit_offsets([(record.topic_partition().clone(), record.offset() + 1)])
+        let partition = record.topic_partition();
+        let log = self.find(partition).ok().and_then(|index| self.partitions[index].log.as_ref());
+        if log.is_some_and(|log| !log.is_of_same_topic(record)) {
+            return Receipt::done(Err(error!(NotFound, "the record is not of {partition}, but of another topic with this name")));
+        }
+        self.commit_offsets([(partition.clone(), record.offset() + 1)])
     }
 
     /// Commits these offsets.

@@ -39,7 +39,7 @@ pub use crate::segment::Damage;
 use crate::disk::Directory;
 use crate::error::unless;
 use crate::receipt::{Appended, Durability, DurableLog, FirstError, Receipt};
-use crate::record::TopicPartition;
+use crate::record::{RecordRef, TopicPartition};
 use crate::schedule::Maintenance;
 use crate::segment::{HEADER_LEN, Name, Segment};
 use crate::wait::Watermark;
@@ -291,6 +291,11 @@ impl Partition {
     /// For a partition of a topic that another process may delete: `is_same_topic` is asked when the files have changed.
     pub(crate) fn follow_topic(&self, is_same_topic: impl Fn() -> bool + Send + Sync + 'static) {
         let _ = self.inner.is_same_topic.set(Box::new(is_same_topic));
+    }
+
+    /// Whether a record was read from this topic, and not from an earlier one of its name. Each topic has its own memory for the name.
+    pub(crate) fn is_of_same_topic(&self, record: &RecordRef<'_>) -> bool {
+        Arc::ptr_eq(&self.inner.id.topic, &record.topic_partition().topic)
     }
 
     /// Everything that is stored now, as if it was one batch.
