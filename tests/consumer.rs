@@ -422,3 +422,17 @@ fn a_consumer_beside_the_writer_knows_only_the_commits_of_the_writer() {
     writer.reset_group_offsets("g", [(("t", 0), 3)]).unwrap();
     assert_eq!(consumer.committed(("t", 0)).unwrap(), Some(3.into()));
 }
+
+// SEMANTICS 7
+#[test]
+fn a_large_record_behind_small_ones_waits_for_the_next_poll() -> annals::Result<()> {
+    let broker = manual();
+    topic(&broker, 1).partition(0)?.append([Record::new("a"), Record::new(&[7; 5000]), Record::new("b")]).wait()?;
+    for options in [broker.consumer().poll_bytes_max(1000), broker.consumer().partition_bytes_max(1000)] {
+        let mut consumer = options.assign([("t", 0)]).build()?;
+        for offset in 0..3 {
+            assert_eq!(seen(&consumer.poll(NOW)?), [(0, offset)]);
+        }
+    }
+    Ok(())
+}

@@ -126,14 +126,16 @@ impl Assigned {
         Ok(())
     }
 
-    /// Returns the next records, a fair share of them. `None`: there are none now, and the signal is set when that changes.
-    pub(super) fn read(&mut self, options: &ConsumerOptions, count_max: usize, bytes_max: usize) -> Result<Option<Records>> {
-        if self.rest.is_empty() && !self.fetch(options)? {
-            return Ok(None);
-        }
+    /// The bytes of the next record. `None`: there is none now, and the signal is set when that changes.
+    pub(super) fn next_len(&mut self, options: &ConsumerOptions) -> Result<Option<usize>> {
+        Ok((!self.rest.is_empty() || self.fetch(options)?).then(|| self.rest.first_len()))
+    }
+
+    /// Returns that record, and others up to these limits.
+    pub(super) fn take(&mut self, count_max: usize, bytes_max: usize) -> Records {
         let records = self.rest.split_to(count_max, bytes_max);
         self.position = records.next_offset().unwrap_or(self.position);
-        Ok(Some(records))
+        records
     }
 
     /// Reads until there are records in `rest`. Returns `false` at the end of what the consumer may see.

@@ -217,7 +217,7 @@ impl Consumer {
                 self.commit_start();
             }
             let assigned = &mut self.partitions[index];
-            match opened.and_then(|()| assigned.read(&self.options, count_max, bytes_max_now)) {
+            match opened.and_then(|()| assigned.next_len(&self.options)) {
                 // The cluster has replaced the copy on this broker.
                 #[cfg(feature = "cluster")]
                 Err(error) if error.kind() == ErrorKind::Closed && assigned.is_replaced(&self.options.broker) => {
@@ -236,7 +236,11 @@ impl Consumer {
                 // It was reset, and there may be no next poll.
                 Ok(None) if assigned.owner.is_some() && assigned.committed.is_none() => self.commit_start(),
                 Ok(None) => {}
-                Ok(Some(more)) => {
+                // Only the first record of a partition may exceed its limit, and only the first one of the poll that of the poll.
+                Ok(Some(len)) if len > bytes_max && bytes_max < partition_bytes_max => {}
+                Ok(Some(len)) if len > bytes_left && !records.is_empty() => break,
+                Ok(Some(_)) => {
+                    let more = assigned.take(count_max, bytes_max_now);
                     let bytes = more.bytes_len();
                     (count_left, bytes_left) = (count_left - more.len(), bytes_left.saturating_sub(bytes));
                     records.append(more);

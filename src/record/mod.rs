@@ -290,6 +290,11 @@ impl Records {
         self.chunks.iter().map(Chunk::entries).filter_map(len).sum()
     }
 
+    /// The same for the first record.
+    pub(crate) fn first_len(&self) -> usize {
+        self.first().map_or(0, |record| record.entry.value.end() - record.entry.key.start())
+    }
+
     /// The offset at which reading goes on in the last partition. It is behind records that were removed, too.
     pub(crate) fn next_offset(&self) -> Option<u64> {
         self.chunks.last().map(|chunk| chunk.next_offset)
