@@ -106,7 +106,8 @@ impl Consumer {
 
     /// Returns the next records in async code, without a time limit.
     ///
-    /// Dropping the future loses no record.
+    /// Dropping the future loses no record. Files are opened and read on the calling thread. It also waits for a sync when a group first
+    /// stores where it begins, for example at [`StartAt::Latest`].
     ///
     #[doc = example!(consumer)]
     /// # let task = std::pin::pin!(async {
