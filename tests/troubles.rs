@@ -3,12 +3,14 @@
 #[path = "support/mod.rs"]
 mod support;
 
-use annals::disk::SimDisk;
+use annals::disk::{Directory, RealDirectory, SimDisk};
 use annals::{
     Broker, BrokerOptions, Clock, Consumer, Durability, ErrorKind, Maintenance, Partition, Producer, Receipt, Record, Result,
     Retention, StartAt, Timestamp, Topic, TopicOptions,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
@@ -453,5 +455,37 @@ fn many_boots_in_1970_make_nothing_old() -> Result<()> {
         assert_eq!(log.log_start_offset(), 0);
         broker.close()?;
     }
+    Ok(())
+}
+
+/// Gives a directory to a user and a group. Returns `false` if this process may not do that.
+fn give_away(path: &Path, user: u32, group: u32) -> bool {
+    let is_root = rustix::process::geteuid().is_root() && std::os::unix::fs::chown(path, Some(user), Some(group)).is_ok();
+    if !is_root {
+        println!("skipped: files that root creates: it needs root");
+    }
+    is_root
+}
+
+#[test]
+fn root_gives_away_no_directory_that_a_link_leads_to() -> Result<()> {
+    let (data, victim) = (TempDir::new(), TempDir::new());
+    if !give_away(&data, 1000, 1000) {
+        return Ok(());
+    }
+    let (directory, new, is_over) = (RealDirectory::open(&data)?, data.join("new"), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        // The owner of the data.
+        scope.spawn(|| {
+            while !is_over.load(Relaxed) {
+                let _ = fs::remove_dir(&new).and_then(|()| std::os::unix::fs::symlink(&victim, &new));
+            }
+        });
+        for _ in 0..size(2_000, 20_000, 100_000) {
+            let _ = (directory.create_directory("new"), fs::remove_file(&new), fs::remove_dir(&new));
+        }
+        is_over.store(true, Relaxed);
+    });
+    assert_eq!(fs::metadata(&victim)?.uid(), 0);
     Ok(())
 }

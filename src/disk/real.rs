@@ -149,13 +149,42 @@ impl RealDirectory {
         retry(|| rustix::fs::statat(&self.top, &self.relative, AtFlags::empty())).map(|facts| facts.st_ino)
     }
 
-    /// Gives something to the owner of this directory if root has created it.
-    fn give_to_owner(&self, created: impl AsFd) -> io::Result<()> {
-        if rustix::fs::fstat(&created)?.st_uid != 0 {
+    /// Creates a directory in this one, unless it is there.
+    fn make_directory(&self, name: &Path) -> Result<()> {
+        let relative = self.relative.join(name);
+        let create = || match rustix::fs::mkdirat(&self.top, &relative, Mode::from_raw_mode(0o777)) {
+            Err(Errno::EXIST) => Ok(()),
+            Err(error) => Err(error.into()),
+            Ok(()) => self.give_to_owner(name, open_directory(&self.top, &relative)?.as_fd()),
+        };
+        create().map_err(|error| failed(&self.path.join(name), error))
+    }
+
+    /// Gives `name` to the owner of this directory if root has created it.
+    fn give_to_owner(&self, name: &Path, created: BorrowedFd<'_>) -> io::Result<()> {
+        let present = rustix::fs::fstat(created)?;
+        if present.st_uid != 0 || !geteuid().is_root() {
             return Ok(());
         }
-        let owner = rustix::fs::statat(&self.top, &self.relative, AtFlags::empty())?;
+        let owner = self.facts_beside(name, created, ".")?;
         give_to(&owner, created)
+    }
+
+    /// The owner and the mode of `other`, which `file` is about to get. That file was opened as `name`.
+    ///
+    /// Whoever owns the directory could swap a part of the path for a link, and so get a file that is elsewhere. So root makes sure that both
+    /// names are in one directory.
+    fn facts_beside(&self, name: &Path, file: BorrowedFd<'_>, other: &str) -> io::Result<Stat> {
+        let facts = rustix::fs::statat(&self.top, self.relative.join(other), AtFlags::SYMLINK_NOFOLLOW)?;
+        if !geteuid().is_root() || (facts.st_uid, facts.st_gid) == (0, 0) {
+            return Ok(facts);
+        }
+        let directory = open_directory(&self.top, &self.relative)?;
+        let (opened, named) = (rustix::fs::fstat(file)?, rustix::fs::statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW)?);
+        if (opened.st_dev, opened.st_ino) != (named.st_dev, named.st_ino) {
+            return Err(io::Error::other("another process has replaced it just now"));
+        }
+        Ok(rustix::fs::statat(&directory, other, AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
     /// The error that says who has locked this directory.
@@ -235,7 +264,10 @@ impl Directory for RealDirectory {
     fn create(&self, name: &str) -> Result<Arc<dyn File>> {
         let file = match self.open_file(name, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => self.open_file(name, OFlags::RDWR | OFlags::TRUNC),
-            file => file.and_then(|file| self.give_to_owner(&file).map(|()| file)),
+            file => file.and_then(|file| {
+                // Otherwise the next call would find it there, and leave it to root.
+                self.give_to_owner(name.as_ref(), file.as_fd()).inspect_err(|_| drop(self.remove(name))).map(|()| file)
+            }),
         };
         self.opened(name, file, true)
     }
@@ -243,8 +275,9 @@ impl Directory for RealDirectory {
     fn rename(&self, from: &str, to: &str) -> Result<()> {
         let (old, new) = (self.relative.join(from), self.relative.join(to));
         let rename = || {
-            if let Ok(replaced) = rustix::fs::statat(&self.top, &new, AtFlags::SYMLINK_NOFOLLOW) {
+            if rustix::fs::statat(&self.top, &new, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
                 let file = self.open_file(from, OFlags::RDONLY)?;
+                let replaced = self.facts_beside(from.as_ref(), file.as_fd(), to)?;
                 give_to(&replaced, &file)?;
                 rustix::fs::fchmod(&file, Mode::from_raw_mode(replaced.st_mode))?;
             }
@@ -281,13 +314,7 @@ impl Directory for RealDirectory {
     }
 
     fn create_directory(&self, name: &str) -> Result<Arc<dyn Directory>> {
-        let relative = self.relative.join(name);
-        let create = || match rustix::fs::mkdirat(&self.top, &relative, Mode::from_raw_mode(0o777)) {
-            Err(Errno::EXIST) => Ok(()),
-            Err(error) => Err(error.into()),
-            Ok(()) => self.give_to_owner(open_directory(&self.top, &relative)?),
-        };
-        self.named(name, create())?;
+        self.make_directory(name.as_ref())?;
         self.open_directory(name)
     }
 
@@ -311,7 +338,7 @@ impl Directory for RealDirectory {
         };
         if let Some(file) = &file {
             self.named(LOCK_NAME, lock(file.as_fd())?)?;
-            self.named(LOCK_NAME, self.give_to_owner(file))?;
+            self.named(LOCK_NAME, self.give_to_owner(LOCK_NAME.as_ref(), file.as_fd()))?;
             // Others only read this to tell who it is. It has the same length each time, because cutting a file is slow.
             let _ = file.write_all_at(format!("{:<10}\n", std::process::id()).as_bytes(), 0);
         }
