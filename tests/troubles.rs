@@ -489,3 +489,17 @@ fn root_gives_away_no_directory_that_a_link_leads_to() -> Result<()> {
     assert_eq!(fs::metadata(&victim)?.uid(), 0);
     Ok(())
 }
+
+#[test]
+fn root_does_not_lock_out_a_service_that_writes_by_its_group() -> Result<()> {
+    let data = TempDir::new();
+    if give_away(&data, 0, 1000) {
+        fs::set_permissions(&data, std::os::unix::fs::PermissionsExt::from_mode(0o770))?;
+        Partition::open(data.join("log"))?.append([Record::new("a")]).wait()?;
+        for (name, rights) in [("log", 0o070), ("log/tail-1", 0o060), ("log/~lock", 0o060)] {
+            let facts = fs::metadata(data.join(name))?;
+            assert_eq!((facts.gid(), facts.mode() & 0o070), (1000, rights), "{name}");
+        }
+    }
+    Ok(())
+}

@@ -167,6 +167,10 @@ impl RealDirectory {
             return Ok(());
         }
         let owner = self.facts_beside(name, created, ".")?;
+        if owner.st_uid == 0 && owner.st_gid != 0 && owner.st_mode & 0o020 != 0 {
+            // The service writes here as a member of the group, so the group gets the rights of root.
+            rustix::fs::fchmod(created, Mode::from_raw_mode(present.st_mode | (present.st_mode & 0o700) >> 3))?;
+        }
         give_to(&owner, created)
     }
 
