@@ -503,3 +503,11 @@ fn root_does_not_lock_out_a_service_that_writes_by_its_group() -> Result<()> {
     }
     Ok(())
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn the_name_of_a_new_directory_need_not_be_utf8() -> Result<()> {
+    use std::os::unix::ffi::OsStrExt;
+    let parent = TempDir::new();
+    Partition::open(parent.join(std::ffi::OsStr::from_bytes(b"caf\xe9")))?.close()
+}

@@ -95,10 +95,10 @@ impl RealDirectory {
     /// disk fails.
     pub fn create(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
-        match (Self::open(path), path.parent(), path.file_name().and_then(|name| name.to_str())) {
+        match (Self::open(path), path.parent(), path.file_name()) {
             (Err(error), Some(parent), Some(name)) if error.kind() == ErrorKind::NotFound => {
                 let parent = Self::create(if parent.as_os_str().is_empty() { Path::new(".") } else { parent })?;
-                parent.create_directory(name)?;
+                parent.make_directory(name.as_ref())?;
                 // Otherwise the next call would take it for one that survives a power cut.
                 let remove = || rustix::fs::unlinkat(&parent.top, parent.relative.join(name), AtFlags::REMOVEDIR);
                 parent.sync().inspect_err(|_| remove().unwrap_or_default())?;
