@@ -511,3 +511,45 @@ fn the_name_of_a_new_directory_need_not_be_utf8() -> Result<()> {
     let parent = TempDir::new();
     Partition::open(parent.join(std::ffi::OsStr::from_bytes(b"caf\xe9")))?.close()
 }
+
+/// Options for a log in which each file has ten records of [`fill`].
+fn small_files() -> annals::PartitionOptions {
+    Partition::options().segment_bytes_max(4096).maintenance(Maintenance::Manual)
+}
+
+fn fill(log: &Partition, count: usize) -> Result<()> {
+    (0..count).try_for_each(|_| log.append([Record::new(&[7; 300]).key("k")]).wait().map(drop))
+}
+
+/// Real files with what a simulated disk has.
+fn export(disk: &SimDisk) -> Result<TempDir> {
+    let path = TempDir::new();
+    for (name, len) in disk.files() {
+        let (name, mut bytes) = (name.trim_start_matches('/'), vec![0; len as usize]);
+        disk.root().open(name)?.read_at(&mut bytes, 0)?;
+        fs::write(path.join(name), bytes)?;
+    }
+    Ok(path)
+}
+
+/// With a limit of space, the old files are emptied before they are removed.
+#[test]
+fn a_kill_in_a_compaction_leaves_nothing_to_repair() -> Result<()> {
+    for step in 0.. {
+        let (disk, options) =
+            (SimDisk::new(step), small_files().disk_bytes_max(1 << 30).compaction(annals::Compaction::ByKey(HOUR)));
+        let log = options.clone().open_in(disk.root())?;
+        fill(&log, 25)?;
+        log.maintain()?;
+        fill(&log, 10)?;
+        log.close()?;
+        let log = options.segment_bytes_max(1 << 16).open_in(disk.root())?;
+        disk.stop_after(step);
+        if log.maintain().is_ok() {
+            break;
+        }
+        let (path, copy) = (export(&disk.after_kill())?, TempDir::new());
+        assert_eq!(Partition::repair(&path, &copy)?, [], "step {step}");
+    }
+    Ok(())
+}

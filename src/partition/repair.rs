@@ -176,7 +176,8 @@ impl Survey<'_> {
             }
             let (sequence, base_offset) = match (name, &header_damage) {
                 (_, None) => (segment.sequence, Some(segment.base_offset)),
-                (Name::Complete(offset) | Name::Merged(offset, _), _) => (last.map_or(1, |(last, _)| last + 1), Some(offset)),
+                // It may be left over from a compaction. A higher guess could hide the last segment.
+                (Name::Complete(offset) | Name::Merged(offset, _), _) => (last.map_or(0, |(last, _)| last), Some(offset)),
                 (Name::New(sequence) | Name::Tail(sequence), _) => (sequence, None),
             };
             if last.is_none() && !state.exists {
