@@ -685,6 +685,12 @@ impl Segment {
         Ok(())
     }
 
+    /// Fails unless the segment ends where the next one begins.
+    pub(crate) fn check_end(&self, next_base: u64) -> Result<()> {
+        let message = || format!("no good batch is here, and the next segment begins with offset {next_base}");
+        if self.next_offset() == next_base { Ok(()) } else { Err(self.damage(self.end(), self.next_offset(), message()).into()) }
+    }
+
     /// Damage at a position of this segment.
     pub(crate) fn damage(&self, position: u32, offset: u64, message: String) -> Damage {
         Damage { file: self.name().to_string(), position: position.into(), offset, message }

@@ -553,3 +553,26 @@ fn a_kill_in_a_compaction_leaves_nothing_to_repair() -> Result<()> {
     }
     Ok(())
 }
+
+const SECOND_FILE: &str = "00000000000000000010.log";
+
+/// A closed log of 55 records.
+fn six_files() -> Result<SimDisk> {
+    let disk = SimDisk::new(1);
+    let log = small_files().open_in(disk.root())?;
+    fill(&log, 55)?;
+    log.close().map(|()| disk)
+}
+
+#[test]
+fn records_before_a_cut_or_missing_file_can_be_read() -> Result<()> {
+    let (cut, missing) = (six_files()?, six_files()?);
+    cut.root().open(SECOND_FILE)?.truncate(3000)?;
+    missing.root().remove(SECOND_FILE)?;
+    for (disk, good) in [(cut, 17), (missing, 10)] {
+        let mut reader = small_files().open_in(disk.root())?.read(0);
+        let error = reader.find_map(Result::err).map(|error| error.kind());
+        assert_eq!((reader.position(), error), (good, Some(ErrorKind::Corrupt)));
+    }
+    Ok(())
+}

@@ -515,7 +515,8 @@ impl Inner {
             return self.begin_segment(writer);
         };
         // If it is damaged since, the next batch must not take the place of good ones.
-        let segment = Self::open_segment(self.open_file(name)?, name, Some(self.end.get()))?;
+        let segment = Self::open_segment(self.open_file(name)?, name)?;
+        segment.check_end(self.end.get())?;
         writer.begun_at = segment.first_append()?.unwrap_or(writer.time);
         self.add_segment(writer, segment);
         Ok(())

@@ -350,7 +350,7 @@ impl Reader {
         let (inner, offset) = (&*self.inner, self.position);
         // Read first, so that a purge that comes now is noticed.
         let purges_now = inner.purges.load(Ordering::Acquire);
-        let segment = inner.segment_of(offset)?;
+        let segment = inner.find_segment(offset, false)?;
         let (purge, known) = (segment.purge, inner.purges.load(Ordering::Acquire));
         if purge > known {
             // Or another process has put this file in place since this one has looked at the state. Then the caller looks again.
@@ -444,6 +444,11 @@ impl Inner {
 
     /// The segment with this offset.
     pub(super) fn segment_of(&self, offset: u64) -> Result<Arc<Segment>> {
+        self.find_segment(offset, true)
+    }
+
+    /// The same. Unless it `must_be_whole`, records may be missing between this offset and the next segment.
+    fn find_segment(&self, offset: u64, must_be_whole: bool) -> Result<Arc<Segment>> {
         // A truncation may rename the file. The caller may have this lock already.
         let _cuts = self.cuts.read_recursive();
         self.shared.with_files(|| {
@@ -464,26 +469,25 @@ impl Inner {
             // A disk that takes no more writes can often still be read.
             let file = unless(ErrorKind::ReadOnly, self.open_file(slot.name))?;
             let file = file.map_or_else(|| self.directory.open_read_only(&slot.name.to_string()), Ok)?;
-            let segment = Self::open_segment(file, slot.name, next_base)?;
+            let segment = Self::open_segment(file, slot.name)?;
+            if !must_be_whole && next_base.is_some_and(|next_base| (offset + 1..next_base).contains(&segment.next_offset())) {
+                // The slot does not get it, so others find the damage.
+                return Ok(segment);
+            }
+            next_base.map_or(Ok(()), |next_base| segment.check_end(next_base))?;
             slot.open = Arc::downgrade(&segment);
             Ok(segment)
         })
     }
 
-    /// Opens a segment that is not in use. `next_base` is where it has to end.
-    pub(super) fn open_segment(file: Arc<dyn File>, name: Name, next_base: Option<u64>) -> Result<Arc<Segment>> {
+    /// Opens a segment that is not in use.
+    pub(super) fn open_segment(file: Arc<dyn File>, name: Name) -> Result<Arc<Segment>> {
         let segment = Segment::open(file, name)?;
         let is_sealed = if name.is_complete() { segment.read_footer() } else { segment.read_sealed() }?;
         if !is_sealed {
             segment.scan(None, u64::MAX)?;
         }
-        match next_base {
-            Some(next_base) if segment.next_offset() != next_base => {
-                let message = format!("no good batch is here, and the next segment begins with offset {next_base}");
-                Err(segment.damage(segment.end(), segment.next_offset(), message).into())
-            }
-            _ => Ok(segment),
-        }
+        Ok(segment)
     }
 
     /// Opens a file for writing, unless the partition is open for reading only.
