@@ -576,3 +576,11 @@ fn records_before_a_cut_or_missing_file_can_be_read() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn the_last_record_is_found_behind_damage() -> Result<()> {
+    let disk = six_files()?;
+    disk.flip_bit("/tail-6", 200, 0)?;
+    assert_eq!(small_files().open_in(disk.root())?.last_record()?.unwrap().last().unwrap().offset(), 54);
+    Ok(())
+}

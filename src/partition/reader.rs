@@ -525,12 +525,14 @@ impl Inner {
     pub(super) fn batch_at(&self, offset: u64) -> Result<(Arc<Segment>, u64)> {
         let segment = self.segment_of(offset)?;
         let mut frames = Frames::new(segment.position_of(offset)?);
-        while frames.next(&segment, segment.end())?.is_some() {
+        let mut good_end = frames.position;
+        while frames.find(&segment, segment.end())?.is_some() && frames.batch().base_offset() <= offset {
             if frames.batch().next_offset() > offset {
                 return Ok((segment.clone(), frames.batch().base_offset()));
             }
+            good_end = frames.position;
         }
-        if segment.is_revoked() { self.batch_at(offset) } else { Err(frames.damage(&segment, offset).into()) }
+        if segment.is_revoked() { self.batch_at(offset) } else { Err(Frames::new(good_end).damage(&segment, offset).into()) }
     }
 }
 
