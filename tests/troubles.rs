@@ -584,3 +584,12 @@ fn the_last_record_is_found_behind_damage() -> Result<()> {
     assert_eq!(small_files().open_in(disk.root())?.last_record()?.unwrap().last().unwrap().offset(), 54);
     Ok(())
 }
+
+#[test]
+fn a_truncation_behind_a_damaged_file_changes_nothing() -> Result<()> {
+    let disk = six_files()?;
+    disk.flip_bit(format!("/{SECOND_FILE}"), 20, 0)?;
+    assert_eq!(small_files().open_in(disk.root())?.truncate(25).unwrap_err().kind(), ErrorKind::Corrupt);
+    assert_eq!(small_files().open_in(disk.root())?.log_end_offset(), 55);
+    Ok(())
+}

@@ -535,8 +535,8 @@ impl Partition {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `OutOfRange` if the record is deleted, `Corrupt` if one before it in the same file is damaged. `Unsupported` in a cluster.
-    /// `Poisoned` or `Io` if a write has failed. `Closed` or `ReadOnly` if this handle cannot write.
+    /// `OutOfRange` if the record is deleted, `Corrupt` if one before it in the same file is damaged, or the file before.
+    /// `Unsupported` in a cluster. `Poisoned` or `Io` if a write has failed. `Closed` or `ReadOnly` if this handle cannot write.
     pub fn truncate(&self, from: u64) -> Result<u64> {
         if self.is_replicated() {
             bail!(Unsupported, "a partition that other brokers have copies of cannot be truncated");
@@ -557,6 +557,10 @@ impl Partition {
         kept.scan(None, cut_at)?;
         if kept.next_offset() != cut_at {
             return Err(kept.damage(kept.end(), kept.next_offset(), "there is no good batch".to_owned()).into());
+        }
+        if segment.base_offset > inner.start() {
+            // It also looks at the segment before the last one.
+            inner.segment_of(segment.base_offset - 1)?;
         }
         let file = inner.shared.with_files(|| upkeep.state.open())?;
         let locks = inner.restart(&mut upkeep, |file_state| {
