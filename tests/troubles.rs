@@ -593,3 +593,17 @@ fn a_truncation_behind_a_damaged_file_changes_nothing() -> Result<()> {
     assert_eq!(small_files().open_in(disk.root())?.log_end_offset(), 55);
     Ok(())
 }
+
+/// The marks of the last syncs are not synced themselves.
+#[test]
+fn after_a_power_cut_other_processes_read_all_complete_files() -> Result<()> {
+    for seed in 0..20 {
+        let disk = SimDisk::new(seed);
+        let log = small_files().open_in(disk.root())?;
+        fill(&log, 55)?;
+        log.maintain()?;
+        let path = export(&disk.after_power_cut())?;
+        assert!(small_files().open_read_only(&path)?.durable_offset() >= 50, "seed {seed}");
+    }
+    Ok(())
+}
