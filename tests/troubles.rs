@@ -607,3 +607,14 @@ fn after_a_power_cut_other_processes_read_all_complete_files() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn the_limit_of_open_files_holds_after_a_kill() -> Result<()> {
+    let (disk, options) = (SimDisk::new(1), Broker::options().maintenance(Maintenance::Manual));
+    let topic = options.clone().open_in(disk.root())?.create_topic("t", TopicOptions::new().partitions(30))?;
+    (0..30).try_for_each(|number| fill(&topic.partition(number)?, 1))?;
+    let topic = options.open_files_max(8).open_in(disk.after_kill().root())?.topic("t")?;
+    let logs = (0..30).map(|number| topic.partition(number)).collect::<Result<Vec<_>>>()?;
+    assert!(logs.iter().filter(|log| log.stats().unwrap().is_open).count() <= 8);
+    Ok(())
+}

@@ -280,6 +280,10 @@ impl Partition {
         inner.for_appends.set(&settings);
         if shared.lock.is_some() {
             inner.recover(&mut inner.upkeep.lock(), &mut inner.writer.lock())?;
+            // After a crash, its last files stay open.
+            if !inner.writer.lock().tails.is_empty() {
+                shared.make_room(Lack::File)?;
+            }
             inner.schedule(SYNC_DELAY);
         } else {
             inner.refresh()?;
