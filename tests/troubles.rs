@@ -618,3 +618,17 @@ fn the_limit_of_open_files_holds_after_a_kill() -> Result<()> {
     assert!(logs.iter().filter(|log| log.stats().unwrap().is_open).count() <= 8);
     Ok(())
 }
+
+#[test]
+fn records_become_older_if_a_program_starts_more_than_once_a_second() -> Result<()> {
+    let (disk, clock) = (SimDisk::new(1), Clock::manual(Timestamp::from_millis(0)));
+    let open = || small_files().retention(Retention::Age(10 * SECOND)).clock(clock.clone()).open_in(disk.root());
+    for _ in 0..25 {
+        let log = open()?;
+        fill(&log, 1)?;
+        log.close()?;
+        clock.advance(SECOND * 9 / 10);
+    }
+    assert_eq!(open()?.log_start_offset(), 10);
+    Ok(())
+}

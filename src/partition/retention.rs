@@ -1,6 +1,6 @@
 //! How long records are kept: the age of records, and the rule that says which segments are deleted.
 
-use crate::clock::{Timestamp, time_between};
+use crate::clock::{Clock, Timestamp, time_between};
 use std::time::Duration;
 
 /// How long records are kept.
@@ -105,7 +105,8 @@ impl LogClock {
     /// Goes on from `last`: what this clock and the time of day showed when they were last noted. `age` is the shortest one at which
     /// something is deleted.
     pub(crate) fn resume(last: (u32, Timestamp), now: Duration, time_of_day: Timestamp, age: Option<Duration>) -> Self {
-        let closed_max = age.map_or(CLOSED_MAX, |age| age / 4);
+        // The note has whole seconds, so with less the clock might never move.
+        let closed_max = age.map_or(CLOSED_MAX, |age| age / 4).max(Duration::from_secs(1));
         Self { start: Duration::from_secs(last.0.into()) + time_between(last.1, time_of_day).min(closed_max), set_at: now }
     }
 
@@ -114,6 +115,13 @@ impl LogClock {
         if self.at(now) < time {
             (self.start, self.set_at) = (Duration::from_secs(time.into()), now);
         }
+    }
+
+    /// What [`LogClock::resume`] needs: the time of this clock, and the time of day at which that second began.
+    pub(crate) fn note(&self, clock: &Clock) -> (u32, Timestamp) {
+        let now = clock.now();
+        let fraction = (self.start + now.saturating_sub(self.set_at)).subsec_millis();
+        (self.at(now), clock.timestamp() - Duration::from_millis(fraction.into()))
     }
 
     /// The time of this clock, in seconds, when the monotonic clock shows `now`.

@@ -1,5 +1,6 @@
 //! Everything slow: syncs, complete segments, retention, deletion. One thread at a time does it, and appends go on meanwhile.
 
+use crate::clock::Timestamp;
 use crate::disk::{Directory, File};
 use crate::error::unless;
 use crate::partition::append::{RARE_SYNC, Writer};
@@ -40,7 +41,7 @@ struct Unsynced {
     mark: Mark,
     mark_file: Option<Arc<dyn File>>,
     /// By the clock of the log.
-    time: u32,
+    times: (u32, Timestamp),
     /// The space that was reserved for them.
     bytes: u64,
 }
@@ -238,9 +239,9 @@ impl Inner {
         writer.sync_delay = Some(SYNC_DELAY);
         writer.is_rarely_synced = writer.unsynced_bytes > RARE_SYNC;
         writer.window.expect_sync(!writer.is_rarely_synced);
-        let time = writer.clock.at(self.shared.schedule.clock.now());
+        let times = writer.clock.note(&self.shared.schedule.clock);
         let (tails, mark_file) = (writer.tails.clone(), self.mark_file(writer));
-        Some(Unsynced { tails, mark, mark_file, time, bytes: std::mem::take(&mut writer.unsynced_bytes) })
+        Some(Unsynced { tails, mark, mark_file, times, bytes: std::mem::take(&mut writer.unsynced_bytes) })
     }
 
     /// The file `state`, if it can stay open. Opening it for each mark takes a twentieth of a fast sync.
@@ -255,7 +256,7 @@ impl Inner {
     }
 
     fn sync_files(&self, upkeep: &mut Upkeep, unsynced: Unsynced) -> Result<()> {
-        let Unsynced { tails, mark, mark_file, time, bytes } = unsynced;
+        let Unsynced { tails, mark, mark_file, times: (time, time_of_day), bytes } = unsynced;
         let (active, full) = tails.split_last().expect("there is one");
         let is_synced = upkeep.state.synced.is_some_and(|synced| synced.mark == mark);
         let mut left = bytes;
@@ -278,7 +279,7 @@ impl Inner {
         self.note_use();
         full.iter().for_each(|segment| segment.set_synced(segment.end()));
         active.set_synced(mark.end);
-        upkeep.state.write_mark(mark_file, mark, time, self.shared.schedule.clock.timestamp());
+        upkeep.state.write_mark(mark_file, mark, time, time_of_day);
         // In a cluster, records that came during the sync are durable already.
         self.durable.raise(mark.next_offset);
         Ok(())
@@ -292,9 +293,10 @@ impl Inner {
     /// Notes the time again if the last note is so many seconds old. Otherwise a log without appends would forget that it was open.
     pub(super) fn note_time(&self, upkeep: &mut Upkeep, step: u32) {
         // A log that was repaired has no mark before its first sync.
-        let (time, synced) = (self.log_time(), upkeep.state.synced.unwrap_or_default());
+        let synced = upkeep.state.synced.unwrap_or_default();
+        let (time, time_of_day) = self.writer.lock().clock.note(&self.shared.schedule.clock);
         if upkeep.state.exists && time >= synced.time.saturating_add(step) {
-            upkeep.state.write_mark(None, synced.mark, time, self.shared.schedule.clock.timestamp());
+            upkeep.state.write_mark(None, synced.mark, time, time_of_day);
         }
     }
 
