@@ -57,6 +57,7 @@ use std::time::Duration;
 pub struct Consumer {
     options: ConsumerOptions,
     group: Option<Arc<Group>>,
+    /// In order.
     partitions: Vec<Assigned>,
     /// The place in `partitions` where the next poll begins.
     next: usize,
@@ -273,7 +274,8 @@ impl Consumer {
             {
                 continue;
             }
-            let lost = self.lose(|assigned| owned.get(&assigned.partition).copied() != assigned.owner);
+            let is_owned = |partition: &TopicPartition, owner| owned.binary_search(&(partition.clone(), owner)).is_ok();
+            let lost = self.lose(|assigned| assigned.owner.is_some_and(|owner| !is_owned(&assigned.partition, owner)));
             let unfinished = lost.iter().find(|assigned| self.options.auto_commit_every.is_some() && assigned.is_behind());
             if let Some((assigned, late_by)) = unfinished.zip(late.take()) {
                 // Without this error, the program would not hear that its work will be done again.
@@ -310,21 +312,23 @@ impl Consumer {
         committed
     }
 
-    /// Begins to read the partitions that are new.
-    fn take_over(&mut self, owned: BTreeMap<TopicPartition, Owner>) -> Result<()> {
-        let new: Vec<_> = owned.into_iter().filter(|(partition, _)| self.find(partition).is_err()).collect();
-        if new.is_empty() {
+    /// Begins to read the partitions that are new. `owned` is in order, and includes all that the consumer reads already.
+    fn take_over(&mut self, owned: Vec<(TopicPartition, Owner)>) -> Result<()> {
+        if owned.len() == self.partitions.len() {
             return Ok(());
         }
+        let mut kept = std::mem::take(&mut self.partitions).into_iter().peekable();
         let mut positions = BTreeMap::new();
-        for (partition, owner) in new {
-            let mut assigned = Assigned::new(partition, Some(owner), &self.sleeper);
-            // If it cannot be opened now, the poll that reads it returns the error.
-            let _ = assigned.open(&self.options, self.group.as_ref());
-            positions.insert(assigned.partition.clone(), assigned.position);
+        for (partition, owner) in owned {
+            let assigned = kept.next_if(|kept| kept.partition == partition).unwrap_or_else(|| {
+                let mut new = Assigned::new(partition, Some(owner), &self.sleeper);
+                // If it cannot be opened now, the poll that reads it returns the error.
+                let _ = new.open(&self.options, self.group.as_ref());
+                positions.insert(new.partition.clone(), new.position);
+                new
+            });
             self.partitions.push(assigned);
         }
-        self.sort_partitions();
         self.options.on_rebalance.clone().lock()(Rebalance::Assigned(&mut positions));
         for assigned in &mut self.partitions {
             if let Some(position) = positions.get(&assigned.partition).filter(|position| **position != assigned.position) {
@@ -351,10 +355,6 @@ impl Consumer {
         let is_behind = |group: &Arc<Group>| group.offsets.is_behind(&group.name);
         let has_failed = committed.and_then(Receipt::wait).is_err() || self.group.as_ref().is_some_and(is_behind);
         self.has_unstored_start |= has_failed && !self.options.broker.is_read_only();
-    }
-
-    fn sort_partitions(&mut self) {
-        self.partitions.sort_unstable_by(|one, other| one.partition.cmp(&other.partition));
     }
 
     /// The place of a partition in `partitions`.

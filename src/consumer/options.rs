@@ -516,8 +516,12 @@ impl ConsumerOptions {
     /// - `Conflict`: the members of the group have no assignor in common with this one.
     /// - `TooLarge`: the group has 10,000 members, or there are 100,000 groups.
     /// - `Closed`: the broker is closed.
-    pub fn build(self) -> Result<Consumer> {
+    pub fn build(mut self) -> Result<Consumer> {
         self.check()?;
+        self.assigned.sort_unstable();
+        if let Some(pair) = self.assigned.windows(2).find(|pair| pair[0] == pair[1]) {
+            bail!(InvalidInput, "{} is assigned twice", pair[0]);
+        }
         let group = self.group.as_ref().map(|name| self.broker.loaded_groups()?.group(name)).transpose()?;
         let sleeper = Arc::new(Sleeper::default());
         let wakeup = Signal::new(&sleeper);
@@ -541,10 +545,6 @@ impl ConsumerOptions {
             let mut assigned = Assigned::new(partition, None, &consumer.sleeper);
             assigned.open(&consumer.options, consumer.group.as_ref())?;
             consumer.partitions.push(assigned);
-        }
-        consumer.sort_partitions();
-        if let Some(pair) = consumer.partitions.windows(2).find(|pair| pair[0].partition == pair[1].partition) {
-            bail!(InvalidInput, "{} is assigned twice", pair[0].partition);
         }
         let options = &consumer.options;
         if let Some((group, subscription)) = consumer.group.as_ref().zip(options.subscription.as_ref()) {

@@ -91,7 +91,7 @@ struct Place {
 }
 
 /// The member that works on a partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Owner {
     pub(crate) member: MemberId,
     /// The generation in which the member got the partition. With another generation, it had lost it in between.
@@ -101,8 +101,8 @@ pub(crate) struct Owner {
 /// What a member hears when something has changed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Assignment {
-    /// The partitions that it owns.
-    pub(crate) owned: BTreeMap<TopicPartition, Owner>,
+    /// The partitions that it owns, in order.
+    pub(crate) owned: Vec<(TopicPartition, Owner)>,
     /// Some of these, which it has to release.
     pub(crate) revoked: Vec<TopicPartition>,
     /// How long it had not polled, if it was late.
@@ -237,7 +237,7 @@ impl Members {
                 place.owner = Some(Owner { member: id, generation: self.generation });
             }
             if let Some(owner) = place.owner.filter(|owner| owner.member == id) {
-                assignment.owned.insert(partition.clone(), owner);
+                assignment.owned.push((partition.clone(), owner));
                 if place.target != Some(id) {
                     assignment.revoked.push(partition.clone());
                 }

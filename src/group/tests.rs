@@ -232,7 +232,8 @@ impl Model {
                 self.moves += 1;
             }
             let view = self.views.get_mut(&id).unwrap();
-            (view.owned, view.revoked) = (assignment.owned, assignment.revoked);
+            assert!(assignment.owned.is_sorted());
+            (view.owned, view.revoked) = (assignment.owned.into_iter().collect(), assignment.revoked);
         }
         if waits {
             self.members.wait(id);
