@@ -115,8 +115,8 @@ pub(crate) struct Members {
     generation: u64,
     last_id: MemberId,
     members: BTreeMap<MemberId, Member>,
-    /// The topics that members have asked for, as far as they exist.
-    topics: BTreeMap<Arc<str>, TopicFacts>,
+    /// The topics that members have asked for, as far as they exist, in order.
+    topics: Vec<(Arc<str>, TopicFacts)>,
     places: BTreeMap<TopicPartition, Place>,
     /// A member has joined since the last assignment. The next poll makes a new one, so a hundred members that join cause one.
     is_outdated: bool,
@@ -314,7 +314,7 @@ impl Members {
         if member.presence == Presence::Late {
             return Err(lost_while_late(partition, now.saturating_sub(member.since), member.profile.poll_interval_max));
         }
-        if self.share.is_some() && self.topics.contains_key(&partition.topic) {
+        if self.share.is_some() && id_in(&self.topics, &partition.topic).is_some() {
             bail!(Fenced, "{partition} belongs to a member of the group on another broker");
         }
         Err(error!(NotFound, "{partition} is gone: its topic was deleted"))
@@ -324,13 +324,12 @@ impl Members {
     pub(crate) fn update_topics(&mut self, facts_of: FactsOf<'_>) {
         let before = std::mem::take(&mut self.topics);
         let wanted = self.members.values().flat_map(|member| &member.profile.topics);
-        let names: BTreeSet<_> = wanted.chain(before.keys()).cloned().collect();
+        let names: BTreeSet<_> = wanted.chain(before.iter().map(|(name, _)| name)).cloned().collect();
         self.topics.extend(names.into_iter().filter_map(|name| facts_of(&name).map(|facts| (name, facts))));
         if self.topics == before {
             return;
         }
         // The owners hear that a deleted topic is gone. Its name may already belong to a new one.
-        let id_in = |topics: &BTreeMap<Arc<str>, TopicFacts>, name: &str| topics.get(name).map(|facts| facts.id);
         let is_same = |topic: &str| id_in(&before, topic) == id_in(&self.topics, topic);
         let mut losers = Vec::new();
         self.places.retain(|partition, place| {
@@ -439,7 +438,7 @@ impl Members {
         }
         let active = self.descriptions().into_iter().filter(|(id, _)| !self.is_late(*id));
         let (ids, members): (Vec<_>, Vec<_>) = active.unzip();
-        let wanted = self.topics.iter().filter(|(topic, _)| members.iter().any(|member| member.topics.contains(*topic)));
+        let wanted = self.topics.iter().filter(|(topic, _)| members.iter().any(|member| member.topics.contains(topic)));
         let mut partitions = Vec::new();
         for (topic, facts) in wanted {
             let all = (0..facts.partition_count).map(|partition| TopicPartition { topic: topic.clone(), partition });
@@ -507,6 +506,11 @@ impl Members {
         members.sort_unstable_by_key(|(id, member)| (member.instance_id.is_none(), member.instance_id.clone(), *id));
         members
     }
+}
+
+/// The id of the topic with this name. `topics` is in order.
+fn id_in(topics: &[(Arc<str>, TopicFacts)], name: &str) -> Option<u128> {
+    topics.binary_search_by_key(&name, |(name, _)| name).ok().map(|at| topics[at].1.id)
 }
 
 /// What users see of the number of a member.
