@@ -50,6 +50,7 @@ pub(crate) struct Profile {
 }
 
 struct Member {
+    id: MemberId,
     profile: Profile,
     presence: Presence,
     /// When `presence` began. A late member was last seen at this time.
@@ -114,7 +115,8 @@ pub(crate) struct Members {
     /// Counts the assignments.
     generation: u64,
     last_id: MemberId,
-    members: BTreeMap<MemberId, Member>,
+    /// In the order of their ids, in which they have joined.
+    members: Vec<Member>,
     /// The topics that members have asked for, as far as they exist, in order.
     topics: Vec<(Arc<str>, TopicFacts)>,
     places: BTreeMap<TopicPartition, Place>,
@@ -148,7 +150,7 @@ impl Members {
     /// `Conflict` if the other members offer none of its assignors, `TooLarge` if the group is full.
     pub(crate) fn join(&mut self, profile: Profile, facts_of: FactsOf<'_>, now: Duration) -> Result<MemberId> {
         let is_replaced = |member: &Member| profile.instance_id.is_some() && member.profile.instance_id == profile.instance_id;
-        let others = || self.members.values().filter(|member| !is_replaced(member));
+        let others = || self.members.iter().filter(|member| !is_replaced(member));
         let is_common = |assignor: &Assignor| others().all(|other| other.profile.offers(assignor));
         if !profile.assignors.iter().any(is_common) {
             bail!(Conflict, "the members of the group have no assignor in common with {:?}", profile.assignors);
@@ -156,30 +158,30 @@ impl Members {
         if others().count() >= MEMBERS_MAX {
             bail!(TooLarge, "the group has {MEMBERS_MAX} members, which is the limit");
         }
-        let replaced = self.members.iter().find(|(_, member)| is_replaced(member)).map(|(id, _)| *id);
+        let replaced = self.members.iter().position(is_replaced).map(|at| self.members.remove(at));
         self.last_id += 1;
         let id = self.last_id;
-        if let Some((old_id, old)) = replaced.and_then(|old_id| self.members.remove_entry(&old_id)) {
+        if let Some(old) = replaced {
             // A late member had nothing reserved.
             self.is_outdated |= old.presence == Presence::Late || !old.profile.wants_the_same_as(&profile);
-            self.release(old_id, |_| true);
+            self.release(old.id, |_| true);
             let targets = self.places.values_mut().filter_map(|place| place.target.as_mut());
-            targets.filter(|target| **target == old_id).for_each(|target| *target = id);
+            targets.filter(|target| **target == old.id).for_each(|target| *target = id);
             // If the old member is still there, it hears that it was replaced.
             self.wakers.push(old.profile.waker);
         } else {
             self.is_outdated = true;
         }
-        let mut member = Member { profile, presence: Presence::Working, since: now, has_news: true, was_late: None };
+        let mut member = Member { id, profile, presence: Presence::Working, since: now, has_news: true, was_late: None };
         member.begin(Presence::Working, now, &mut self.next_expiry);
-        self.members.insert(id, member);
+        self.members.push(member);
         self.update_topics(facts_of);
         Ok(id)
     }
 
     /// Lets a member subscribe to topics. Returns `false` if it has these already.
     pub(crate) fn subscribe(&mut self, id: MemberId, topics: Names, chooses_topics: bool, facts_of: FactsOf<'_>) -> Result<bool> {
-        let member = self.members.get_mut(&id).ok_or_else(replaced)?;
+        let member = find_mut(&mut self.members, id).ok_or_else(replaced)?;
         let before = std::mem::replace(&mut member.profile.topics, topics.clone());
         let is_new = before != topics;
         // Nobody has told it of topics that were created since it chose these.
@@ -188,7 +190,7 @@ impl Members {
         self.is_outdated |= is_new;
         if is_new && chooses_topics && topics.is_superset(&before) {
             // Who had chosen the same most likely does so again. Otherwise partitions would move until all have polled.
-            let alike = self.members.values_mut().filter(|other| other.profile.chooses_topics && other.profile.topics == before);
+            let alike = self.members.iter_mut().filter(|other| other.profile.chooses_topics && other.profile.topics == before);
             alike.for_each(|other| other.profile.topics = topics.clone());
             self.call_choosers();
         }
@@ -198,14 +200,14 @@ impl Members {
 
     /// Removes a member. A static one may return before its session ends.
     pub(crate) fn leave(&mut self, id: MemberId, now: Duration) {
-        let Some(member) = self.members.get_mut(&id) else { return };
+        let Some(member) = find_mut(&mut self.members, id) else { return };
         let timeout = member.profile.session_timeout;
         // A late member has nothing that could be reserved for it.
         if member.profile.instance_id.is_some() && !timeout.is_zero() && member.presence != Presence::Late {
             member.begin(Presence::Away, now, &mut self.next_expiry);
             self.release(id, |_| true);
         } else {
-            self.members.remove(&id);
+            self.members.retain(|member| member.id != id);
             self.reassign();
         }
     }
@@ -215,7 +217,7 @@ impl Members {
     /// # Errors
     /// `Fenced` if another member has its instance id, `InvalidInput` if the user's assignor has failed.
     pub(crate) fn poll(&mut self, id: MemberId, now: Duration) -> Result<Option<Assignment>> {
-        let member = self.members.get_mut(&id).ok_or_else(replaced)?;
+        let member = find_mut(&mut self.members, id).ok_or_else(replaced)?;
         let late_by = (member.presence == Presence::Late).then(|| now.saturating_sub(member.since));
         if late_by.is_some() {
             member.was_late = Some(member.since..now);
@@ -230,7 +232,7 @@ impl Members {
         if self.has_late_owners {
             self.free_for(id, now);
         }
-        let Some(member) = self.members.get_mut(&id).filter(|member| member.has_news) else { return Ok(None) };
+        let Some(member) = find_mut(&mut self.members, id).filter(|member| member.has_news) else { return Ok(None) };
         let mut assignment = Assignment { late_by, ..Assignment::default() };
         for (partition, place) in &mut self.places {
             if place.target == Some(id) && place.owner.is_none() {
@@ -250,12 +252,12 @@ impl Members {
 
     /// Takes those partitions away from late members that the member `id` shall have.
     fn free_for(&mut self, id: MemberId, now: Duration) {
-        let (member, mut is_freed) = (&self.members[&id], false);
+        let (member, mut is_freed) = (find(&self.members, id).expect("the member has just polled"), false);
         // Who was late just now spares those that are no later. Otherwise slow members would take each other's partitions for ever.
         let was_late = member.was_late.as_ref().filter(|late| now.saturating_sub(late.end) < member.profile.poll_interval_max);
         self.has_late_owners = false;
         for place in self.places.values_mut().filter(|place| place.target.is_some()) {
-            let owner = place.owner.and_then(|owner| self.members.get(&owner.member));
+            let owner = place.owner.and_then(|owner| find(&self.members, owner.member));
             let Some(owner) = owner.filter(|owner| owner.presence == Presence::Late) else { continue };
             if place.target == Some(id) && was_late.is_none_or(|late| owner.since < late.start) {
                 (place.owner, is_freed) = (None, true);
@@ -270,7 +272,7 @@ impl Members {
 
     /// The member waits for records. It cannot be late until [`Members::work`] is called.
     pub(crate) fn wait(&mut self, id: MemberId) {
-        let Some(member) = self.members.get_mut(&id) else { return };
+        let Some(member) = find_mut(&mut self.members, id) else { return };
         if member.presence == Presence::Late {
             // It became late since it polled, for example during a slow commit. So it polls again at once.
             self.wakers.push(member.profile.waker.clone());
@@ -285,7 +287,7 @@ impl Members {
 
     /// The member waits no longer, and has to poll again in time.
     pub(crate) fn work(&mut self, id: MemberId, now: Duration) {
-        if let Some(member) = self.members.get_mut(&id).filter(|member| member.presence == Presence::Waiting) {
+        if let Some(member) = find_mut(&mut self.members, id).filter(|member| member.presence == Presence::Waiting) {
             member.begin(Presence::Working, now, &mut self.next_expiry);
         }
     }
@@ -310,7 +312,7 @@ impl Members {
         if self.places.get(partition).is_some_and(|place| place.owner == Some(owner)) {
             return Ok(());
         }
-        let member = self.members.get(&owner.member).ok_or_else(replaced)?;
+        let member = find(&self.members, owner.member).ok_or_else(replaced)?;
         if member.presence == Presence::Late {
             return Err(lost_while_late(partition, now.saturating_sub(member.since), member.profile.poll_interval_max));
         }
@@ -323,7 +325,7 @@ impl Members {
     /// Looks at the topics again that members have asked for.
     pub(crate) fn update_topics(&mut self, facts_of: FactsOf<'_>) {
         let before = std::mem::take(&mut self.topics);
-        let wanted = self.members.values().flat_map(|member| &member.profile.topics);
+        let wanted = self.members.iter().flat_map(|member| &member.profile.topics);
         let names: BTreeSet<_> = wanted.chain(before.iter().map(|(name, _)| name)).cloned().collect();
         self.topics.extend(names.into_iter().filter_map(|name| facts_of(&name).map(|facts| (name, facts))));
         if self.topics == before {
@@ -372,7 +374,7 @@ impl Members {
     }
 
     fn call_all(&mut self, is_called: impl Fn(&Member) -> bool) {
-        let ids: Vec<_> = self.members.iter().filter(|(_, member)| is_called(member)).map(|(id, _)| *id).collect();
+        let ids: Vec<_> = self.members.iter().filter(|member| is_called(member)).map(|member| member.id).collect();
         ids.into_iter().for_each(|id| self.call(id));
     }
 
@@ -383,7 +385,7 @@ impl Members {
             return;
         }
         let mut is_changed = false;
-        self.members.retain(|_, member| {
+        self.members.retain_mut(|member| {
             let is_due = member.deadline().is_some_and(|deadline| deadline <= now);
             is_changed |= is_due;
             if is_due && member.presence == Presence::Working {
@@ -391,7 +393,7 @@ impl Members {
             }
             !is_due || member.presence == Presence::Late
         });
-        self.next_expiry = self.members.values().filter_map(Member::deadline).min();
+        self.next_expiry = self.members.iter().filter_map(Member::deadline).min();
         if is_changed {
             self.reassign();
         }
@@ -418,13 +420,13 @@ impl Members {
 
     /// Whether a member has not polled in time.
     pub(crate) fn is_late(&self, id: MemberId) -> bool {
-        self.members.get(&id).is_some_and(|member| member.presence == Presence::Late)
+        find(&self.members, id).is_some_and(|member| member.presence == Presence::Late)
     }
 
     /// The assignor that the members have in common. Of several, the first member's preference counts.
     pub(crate) fn assignor(&self) -> Option<&Assignor> {
-        let first = self.members.values().next()?;
-        let is_common = |assignor: &&Assignor| self.members.values().all(|member| member.profile.offers(assignor));
+        let first = self.members.first()?;
+        let is_common = |assignor: &&Assignor| self.members.iter().all(|member| member.profile.offers(assignor));
         first.profile.assignors.iter().find(is_common)
     }
 
@@ -460,7 +462,7 @@ impl Members {
         let mut called = Vec::new();
         self.places.retain(|partition, place| {
             if let Some(owner) = place.owner.filter(|owner| place.target != Some(owner.member)) {
-                match self.members.get(&owner.member).map(|member| member.presence) {
+                match find(&self.members, owner.member).map(|member| member.presence) {
                     Some(Presence::Waiting | Presence::Working) => called.push(owner.member),
                     Some(Presence::Late) if self.share.as_ref().is_none_or(|all| all.contains(partition)) => {
                         self.has_late_owners = true;
@@ -479,7 +481,7 @@ impl Members {
 
     /// Lets a member hear of its partitions with its next poll.
     pub(crate) fn call(&mut self, id: MemberId) {
-        if let Some(member) = self.members.get_mut(&id).filter(|member| !member.has_news) {
+        if let Some(member) = find_mut(&mut self.members, id).filter(|member| !member.has_news) {
             member.has_news = true;
             self.wakers.push(member.profile.waker.clone());
         }
@@ -489,11 +491,11 @@ impl Members {
     ///
     /// They are in Kafka's order: static ones by their names, so that they get the same again, then the others by age.
     pub(crate) fn descriptions(&self) -> Vec<(MemberId, MemberDescription)> {
-        let describe = |(id, member): (&MemberId, &Member)| {
+        let describe = |member: &Member| {
             let Profile { instance_id, client_id, topics, .. } = &member.profile;
             let (instance_id, client_id, topics) = (instance_id.clone(), client_id.clone(), topics.clone());
-            let member_id = member_id(&client_id, *id);
-            (*id, MemberDescription { member_id, instance_id, client_id, topics, partitions: Vec::new() })
+            let member_id = member_id(&client_id, member.id);
+            (member.id, MemberDescription { member_id, instance_id, client_id, topics, partitions: Vec::new() })
         };
         let mut members: Vec<_> = self.members.iter().map(describe).collect();
         for (partition, place) in &self.places {
@@ -506,6 +508,14 @@ impl Members {
         members.sort_unstable_by_key(|(id, member)| (member.instance_id.is_none(), member.instance_id.clone(), *id));
         members
     }
+}
+
+fn find(members: &[Member], id: MemberId) -> Option<&Member> {
+    members.binary_search_by_key(&id, |member| member.id).ok().map(|at| &members[at])
+}
+
+fn find_mut(members: &mut [Member], id: MemberId) -> Option<&mut Member> {
+    members.binary_search_by_key(&id, |member| member.id).ok().map(|at| &mut members[at])
 }
 
 /// The id of the topic with this name. `topics` is in order.
