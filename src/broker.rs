@@ -594,7 +594,7 @@ impl Broker {
         drop(reservation);
         // Only now, because a waker may need the name.
         members.into_iter().for_each(Waker::wake);
-        topic.open_partitions().iter().for_each(|(_, partition)| partition.wake_all());
+        topic.open_partitions().iter().for_each(Partition::wake_all);
         // After an error, the topic may still exist, and the members go on.
         deleted.inspect_err(|_| self.update_groups())?;
         Ok(topic.id())
@@ -617,9 +617,7 @@ impl Broker {
             self.topics()?;
         }
         let topics: Vec<_> = self.lock_topics()?.values().flatten().cloned().collect();
-        let stats = |topic: &Topic, (number, partition): (u32, Partition)| ((topic, number).into(), partition.stats());
-        let partitions = topics.iter().flat_map(|topic| topic.open_partitions().into_iter().map(|open| stats(topic, open)));
-        Ok(partitions.collect())
+        Ok(topics.iter().flat_map(Topic::open_partitions).map(|partition| (partition.id().clone(), partition.stats())).collect())
     }
 
     /// Does the background work that is due.

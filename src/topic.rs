@@ -18,7 +18,6 @@ use crate::receipt::Durability;
 use crate::record::{TimestampSource, TopicPartition};
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -256,8 +255,9 @@ struct Inner {
     partition_count: AtomicU32,
     /// The settings and the partitions survive a power cut. A process that was killed may have changed them, and not synced that.
     has_synced_names: AtomicBool,
-    /// The partitions that were used. A slot is locked while its partition is opened, so that the others do not wait.
-    partitions: Mutex<BTreeMap<u32, Arc<Slot>>>,
+    /// By number, up to the last partition that was used.
+    /// A slot is locked while its partition is opened, so that the others do not wait.
+    partitions: Mutex<Vec<Arc<Slot>>>,
     /// Why no partition can be opened any more.
     gone: OnceLock<Error>,
 }
@@ -409,7 +409,7 @@ impl Topic {
         if partition >= count {
             bail!(NotFound, "topic {} has {count} partitions, and no partition {partition}", inner.name);
         }
-        let slot = inner.partitions.lock().entry(partition).or_default().clone();
+        let slot = self.slot(partition);
         let mut slot = slot.lock();
         self.check()?;
         if let Some(partition) = &*slot {
@@ -452,10 +452,17 @@ impl Topic {
         Ok(slot.insert(opened).clone())
     }
 
-    /// The partitions that are open, and their numbers.
-    pub(crate) fn open_partitions(&self) -> Vec<(u32, Partition)> {
-        let slots: Vec<_> = self.inner.partitions.lock().iter().map(|(&number, slot)| (number, slot.clone())).collect();
-        slots.into_iter().filter_map(|(number, slot)| Some((number, slot.lock().clone()?))).collect()
+    fn slot(&self, partition: u32) -> Arc<Slot> {
+        let mut slots = self.inner.partitions.lock();
+        let count = slots.len().max(partition as usize + 1);
+        slots.resize_with(count, Arc::default);
+        slots[partition as usize].clone()
+    }
+
+    /// The partitions that are open.
+    pub(crate) fn open_partitions(&self) -> Vec<Partition> {
+        let slots = self.inner.partitions.lock().clone();
+        slots.iter().filter_map(|slot| slot.lock().clone()).collect()
     }
 
     /// Changes the settings. They survive a power cut when this returns. `before_growth` is called before partitions are added, and once
@@ -493,7 +500,7 @@ impl Topic {
     /// Changes the settings, and lets the partitions use them.
     fn set_options(&self, options: TopicOptions) {
         *self.inner.options.lock() = options;
-        for (_, partition) in self.open_partitions() {
+        for partition in self.open_partitions() {
             partition.set_settings(self.options());
         }
         self.inner.partition_count.store(self.options().partitions, Ordering::Release);
@@ -532,7 +539,7 @@ impl Topic {
     /// Lets no partition be opened any more. Returns those that are open.
     fn leave(&self, reason: Error) -> Vec<Partition> {
         let _ = self.inner.gone.set(reason);
-        self.open_partitions().into_iter().map(|(_, partition)| partition).collect()
+        self.open_partitions()
     }
 }
 

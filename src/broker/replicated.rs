@@ -85,7 +85,7 @@ impl Drop for Inner {
         if let Some(replication) = self.shared.replication.get() {
             replication.leave();
             let partitions = self.topics.get_mut().values().flatten().flat_map(Topic::open_partitions);
-            partitions.for_each(|(_, partition)| partition.stop(&closed()));
+            partitions.for_each(|partition| partition.stop(&closed()));
         }
     }
 }

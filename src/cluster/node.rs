@@ -801,8 +801,8 @@ impl Node {
         let (broker, error) = (self.broker.upgrade()?, poisoned(error));
         for name in broker.topics()? {
             let topic = broker.topic(&name)?;
-            let copies = topic.open_partitions().into_iter().filter(|(partition, _)| shard_of(topic.id(), *partition) == shard);
-            copies.for_each(|(_, copy)| copy.stop(&error));
+            let copies = topic.open_partitions().into_iter().filter(|copy| shard_of(topic.id(), copy.id().partition) == shard);
+            copies.for_each(|copy| copy.stop(&error));
         }
         Ok(())
     }

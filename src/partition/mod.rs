@@ -463,6 +463,10 @@ impl Partition {
         self.inner.shared.lock.is_none()
     }
 
+    pub(crate) fn id(&self) -> &TopicPartition {
+        &self.inner.id
+    }
+
     /// The settings that are in force.
     pub(crate) fn settings(&self) -> TopicOptions {
         *self.inner.settings.lock()

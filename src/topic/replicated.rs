@@ -15,7 +15,7 @@ impl Topic {
     /// Replaces a copy of a partition by an empty one, which begins at `offset`.
     #[cfg(feature = "cluster")]
     pub(crate) fn renew_copy(&self, partition: u32, offset: u64) -> Result<()> {
-        let slot = self.inner.partitions.lock().entry(partition).or_default().clone();
+        let slot = self.slot(partition);
         let mut slot = slot.lock();
         if let Some(old) = slot.take() {
             old.abandon();
