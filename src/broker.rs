@@ -575,7 +575,7 @@ impl Broker {
         let topic_id = self.remove_topic(name)?;
         let forgotten = self.loaded_groups().and_then(|Groups { offsets, .. }| {
             // A copy of the directory has the same id.
-            let keys = offsets.forget(|_, _, topic| topic == (name, topic_id));
+            let keys = offsets.forget(&|_, _, topic| topic == (name, topic_id));
             if keys.is_empty() { Ok(()) } else { offsets.store(keys).map(drop) }
         });
         // The topic is gone, also if the broker was closed since. Offsets that are left fit no other topic.
@@ -808,7 +808,7 @@ impl Broker {
     pub fn delete_group(&self, name: &str) -> Result<()> {
         self.check_writable()?;
         let groups = self.loaded_groups()?;
-        let forget = || groups.offsets.forget(|other, _, _| **other == *name);
+        let forget = || groups.offsets.forget(&|other, _, _| other == name);
         let forgotten = groups.group(name)?.with(|members, _| members.check_empty(name).map(|()| forget()))?;
         if forgotten.is_empty() {
             bail!(NotFound, "there is no group {name}");

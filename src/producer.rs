@@ -419,7 +419,7 @@ impl Partitions {
     fn open(&mut self, topic: &Topic, partition: u32, options: &ProducerOptions) -> Result<(Arc<OpenBatch>, usize)> {
         if self.count.is_power_of_two() {
             // Topics that were deleted since would stay for ever.
-            self.forget(|open| open.is_over());
+            self.forget(&|open| open.is_over());
         }
         let log = topic.partition_here(partition)?;
         let state = Mutex::new(State { truncations: log.truncations(), ..State::default() });
@@ -435,7 +435,7 @@ impl Partitions {
         self.topics.values().flat_map(|batches| batches.open.iter().flatten())
     }
 
-    fn forget(&mut self, is_over: impl Fn(&Arc<OpenBatch>) -> bool) {
+    fn forget(&mut self, is_over: &dyn Fn(&Arc<OpenBatch>) -> bool) {
         for slot in self.topics.values_mut().flat_map(|batches| &mut batches.open) {
             self.count -= usize::from(slot.take_if(|open| is_over(open)).is_some());
         }
@@ -492,7 +492,7 @@ impl Pending<()> for Flush {
             let is_done = error.map_or_else(is_done, Err);
             if is_done.is_err() && open.log.is_closed() {
                 // It can store nothing any more. One that has failed can be reopened, and may bring its records back.
-                self.producer.partitions.lock().forget(|other| Arc::ptr_eq(other, open));
+                self.producer.partitions.lock().forget(&|other| Arc::ptr_eq(other, open));
             }
             match is_done {
                 Ok(true) => drop(unflushed.pop()),
