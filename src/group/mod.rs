@@ -23,7 +23,7 @@ use crate::partition::Partition;
 use crate::record::TopicPartition;
 use crate::schedule::{Schedule, Work};
 use crate::topic::check_name;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::task::Waker;
@@ -260,8 +260,18 @@ impl Group {
         let mut members = self.members.lock();
         let (now, planned, was_empty) = (self.timer.clock.now(), members.next_expiry, members.is_empty());
         let result = act(&mut members, now);
-        // Everybody hears of the change who has to know it.
+        self.announce(members, now, planned, was_empty);
+        result
+    }
 
+    /// Tells the offsets, the other brokers, the timer and the members of a change. `planned` and `was_empty` are from before it.
+    fn announce(
+        self: &Arc<Self>,
+        mut members: MutexGuard<'_, Members>,
+        now: Duration,
+        planned: Option<Duration>,
+        was_empty: bool,
+    ) {
         if members.is_empty() != was_empty {
             self.offsets.set_has_members(&self.name, was_empty);
         }
@@ -277,7 +287,6 @@ impl Group {
             self.timer.add(next.saturating_sub(now), Arc::downgrade(self));
         }
         wakers.into_iter().for_each(Waker::wake);
-        result
     }
 }
 
