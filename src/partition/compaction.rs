@@ -163,7 +163,7 @@ impl Inner {
                     // Damage does not go away by itself.
                     let pause = RETRY_DELAY * if error.kind() == ErrorKind::Corrupt { 60 } else { 1 };
                     let now = self.shared.schedule.clock.now();
-                    self.turn(self.upkeep.lock()).compact_at = now.saturating_add(pause);
+                    self.turn().compact_at = now.saturating_add(pause);
                     return Ok(Some(pause));
                 }
                 result => return result,

@@ -392,7 +392,7 @@ impl Partition {
     /// Waits until another thread has finished closing the partition. Only then is it known whether records are lost.
     #[cold]
     pub(crate) fn wait_for_close(&self) {
-        drop(self.inner.turn(self.inner.upkeep.lock()));
+        drop(self.inner.turn());
     }
 
     /// Whether a truncation or a failed sync has taken some of these records away.
@@ -629,7 +629,7 @@ impl Partition {
         }
         let inner = &*self.inner;
         inner.shared.check_writable()?;
-        let mut upkeep = inner.turn(inner.upkeep.lock());
+        let mut upkeep = inner.turn();
         inner.check_open()?;
         let old_end = inner.end.get();
         let locks = inner.restart(&mut upkeep, |state| StateFile::read(inner.directory.clone()).map(|read| *state = read))?;
@@ -683,7 +683,7 @@ impl Partition {
             // A process that ends within a second has no other chance to compact the log.
             while schedule.clock.now() < SYNC_DELAY && matches!(inner.compact(), Ok(Some(Duration::ZERO))) {}
         }
-        let mut upkeep = inner.turn(inner.upkeep.lock());
+        let mut upkeep = inner.turn();
         let synced = inner.sync_now(&mut upkeep).and_then(|()| inner.complete_full_locked());
         // A process that ends within a second has no other chance to delete old records.
         let synced = synced.and_then(|()| match inner.retain(&mut upkeep) {
@@ -725,7 +725,7 @@ impl Partition {
     /// Like [`Partition::abandon`], but [`Partition::wake_all`] has to follow.
     pub(crate) fn abandon_silently(&self) {
         let inner = &*self.inner;
-        let mut upkeep = inner.turn(inner.upkeep.lock());
+        let mut upkeep = inner.turn();
         upkeep.is_abandoned = true;
         inner.stop(error!(Closed, "the partition was closed or deleted"));
         inner.writer.lock().close(&inner.shared);
@@ -951,7 +951,7 @@ impl Inner {
 
     fn follow_writer(&self) -> Result<()> {
         self.check()?;
-        let mut upkeep = self.turn(self.upkeep.lock());
+        let mut upkeep = self.turn();
         let mut was_damaged = false;
         for _ in 0..REFRESHES_MAX {
             let state = StateFile::read(self.directory.clone())?;

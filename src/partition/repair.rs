@@ -122,7 +122,7 @@ fn repair(from: Arc<dyn Directory>, to: Arc<dyn Directory>) -> Result<Vec<Range<
 impl Inner {
     /// The end of the log, or `None` if it ends before damage.
     fn sound_end(&self) -> Result<Option<u64>> {
-        let upkeep = self.turn(self.upkeep.lock());
+        let upkeep = self.turn();
         if upkeep.damage.is_some() {
             return Ok(None);
         }

@@ -203,7 +203,7 @@ impl Shared {
         let (before, mut taken) = (self.disk_bytes.load(Relaxed), 0);
         for partition in self.partitions() {
             // Nothing is deleted meanwhile.
-            let upkeep = partition.turn(partition.upkeep.lock());
+            let upkeep = partition.turn();
             // Whoever has counted space before has taken it when this lock is free.
             drop(partition.writer.lock());
             // One that was only closed still has its files.

@@ -131,13 +131,18 @@ impl Inner {
     /// Waits for the upkeep lock.
     pub(super) fn upkeep(&self) -> Result<Turn<'_>> {
         self.shared.check_writable()?;
-        let turn = self.turn(self.upkeep.lock());
+        let turn = self.turn();
         self.check()?;
         Ok(turn)
     }
 
-    pub(super) fn turn<'a>(&'a self, guard: MutexGuard<'a, Upkeep>) -> Turn<'a> {
-        Turn { inner: self, guard: Some(guard) }
+    /// Waits for the upkeep lock, also if the partition cannot be written.
+    pub(super) fn turn(&self) -> Turn<'_> {
+        Turn { inner: self, guard: Some(self.upkeep.lock()) }
+    }
+
+    fn try_turn(&self) -> Option<Turn<'_>> {
+        Some(Turn { inner: self, guard: Some(self.upkeep.try_lock()?) })
     }
 
     /// Does what is due in the background. Returns when there will be more to do.
@@ -197,8 +202,8 @@ impl Inner {
         let mut sleepers = self.sleepers.lock();
         // A thread may wake for no reason.
         sleepers.retain(|(_, other)| other.id() != thread.id());
-        if let Some(guard) = self.upkeep.try_lock() {
-            return Some(self.turn(guard));
+        if let Some(turn) = self.try_turn() {
+            return Some(turn);
         }
         // Whoever has the lock looks for sleepers after its release.
         sleepers.push((offset, thread));
@@ -513,8 +518,7 @@ impl Inner {
 
     /// Closes the files of the partition, unless it is busy. Returns whether it did.
     pub(super) fn try_rest(&self) -> bool {
-        let Some(guard) = self.upkeep.try_lock() else { return false };
-        let mut upkeep = self.turn(guard);
+        let Some(mut upkeep) = self.try_turn() else { return false };
         if self.writer.lock().tails.is_empty() {
             return false;
         }
