@@ -397,7 +397,7 @@ impl Partition {
 
     /// Whether a truncation or a failed sync has taken some of these records away.
     pub(crate) fn has_lost(&self, records: &Appended) -> bool {
-        self.inner.cuts.read().since(records.truncations).is_some_and(|cut| cut < records.next_offset)
+        self.inner.cuts.read().within(records).is_some()
     }
 
     /// The offset of the first record that is not deleted.
@@ -844,17 +844,12 @@ impl Inner {
         let cuts = self.cuts.read();
         // Before the durable end, which grows until closing is over.
         let failure = self.check().err().filter(|_| !self.is_closing.load(Ordering::SeqCst));
-        match cuts.since(records.truncations) {
-            Some(cut) if cut < records.next_offset => {
-                // If it was closed after a failure, they may still be there.
-                Some(
-                    self.check_open()
-                        .and(Err(error!(Conflict, "the log was truncated at offset {cut}, and with it these records"))),
-                )
-            }
-            _ if self.durable.get() >= records.next_offset => Some(Ok(())),
-            _ => failure.map(Err),
+        if let Some(cut) = cuts.within(records) {
+            let truncated = error!(Conflict, "the log was truncated at offset {cut}, and with it these records");
+            // If it was closed after a failure, they may still be there.
+            return Some(self.check_open().and(Err(truncated)));
         }
+        if self.durable.get() >= records.next_offset { Some(Ok(())) } else { failure.map(Err) }
     }
 
     /// Lets `change` change the state, and finds out again what the files say. Nobody reads or appends until the returned locks are dropped.
@@ -1049,6 +1044,11 @@ impl Cuts {
         self.cuts.retain(|(_, earlier)| *earlier < end);
         self.cuts.push((self.count, end));
         self.count
+    }
+
+    /// Where the log was truncated, if that has removed some of these records.
+    fn within(&self, records: &Appended) -> Option<u64> {
+        self.since(records.truncations).filter(|cut| *cut < records.next_offset)
     }
 
     /// The lowest end that the log had since there were `count` truncations.
