@@ -986,12 +986,9 @@ impl Inner {
                 return self.check();
             }
             for (base_offset, name, facts) in known.into_iter().filter(|(_, name, _)| name.is_complete()) {
-                self.segments
-                    .lock()
-                    .get_mut(&base_offset)
-                    .filter(|slot| slot.name == name)
-                    .into_iter()
-                    .for_each(|slot| slot.facts = facts);
+                if let Some(slot) = self.segments.lock().get_mut(&base_offset).filter(|slot| slot.name == name) {
+                    slot.facts = facts;
+                }
             }
             // What looks like damage may be a truncation that goes on at this moment, or a file that is being renamed.
             let is_sure =
