@@ -567,18 +567,16 @@ impl ConsumerOptions {
     fn check(&self) -> Result<()> {
         let Self { poll_records_max, poll_bytes_max, partition_bytes_max, auto_commit_every, .. } = *self;
         let problem = match (&self.subscription, &self.group, self.member_option) {
-            (None, ..) if self.assigned.is_empty() => "a consumer needs `assign`, or `group` and `subscribe`".to_owned(),
-            (Some(_), ..) if !self.assigned.is_empty() => "`assign` and `subscribe` exclude each other".to_owned(),
-            (Some(_), None, _) => "`subscribe` makes a consumer a member of a group: name it with `group`".to_owned(),
-            _ if auto_commit_every.is_some() && self.broker.is_read_only() => {
-                "`auto_commit_every` needs a broker that can write".to_owned()
-            }
-            (None, None, _) if auto_commit_every.is_some() => "`auto_commit_every` needs a `group`".to_owned(),
-            (None, _, Some(option)) => format!("`{option}` is for members of a group, which `subscribe`"),
+            (None, ..) if self.assigned.is_empty() => "a consumer needs `assign`, or `group` and `subscribe`",
+            (Some(_), ..) if !self.assigned.is_empty() => "`assign` and `subscribe` exclude each other",
+            (Some(_), None, _) => "`subscribe` makes a consumer a member of a group: name it with `group`",
+            _ if auto_commit_every.is_some() && self.broker.is_read_only() => "`auto_commit_every` needs a broker that can write",
+            (None, None, _) if auto_commit_every.is_some() => "`auto_commit_every` needs a `group`",
+            (None, _, Some(option)) => bail!(InvalidInput, "`{option}` is for members of a group, which `subscribe`"),
             _ if poll_records_max.min(poll_bytes_max).min(partition_bytes_max) == 0 => {
-                "`poll_records_max`, `poll_bytes_max` and `partition_bytes_max` must be at least 1".to_owned()
+                "`poll_records_max`, `poll_bytes_max` and `partition_bytes_max` must be at least 1"
             }
-            _ if self.poll_interval_max.is_zero() => "`poll_interval_max` must be longer than zero".to_owned(),
+            _ if self.poll_interval_max.is_zero() => "`poll_interval_max` must be longer than zero",
             _ => return Ok(()),
         };
         Err(Error::new(ErrorKind::InvalidInput, problem))

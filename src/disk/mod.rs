@@ -13,7 +13,7 @@ pub use real::{RealDirectory, WriteMode};
 pub use sim::{Fault, Operation, SimDisk};
 pub(crate) use window::{LARGE_PAGE, Reservation, Window};
 
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, Result};
 use memmap2::MmapMut;
 use parking_lot::Mutex;
 use std::fmt;
@@ -321,12 +321,10 @@ impl LockInner {
     #[cold]
     fn error(&self) -> Error {
         let Self { locked_by, place, .. } = self;
-        let message = if *locked_by == std::process::id() {
-            format!("{place} was closed")
-        } else {
-            format!("{place} was opened by process {locked_by}, before a fork: open it again in this process")
-        };
-        Error::new(ErrorKind::Closed, message)
+        if *locked_by == std::process::id() {
+            return error!(Closed, "{place} was closed");
+        }
+        error!(Closed, "{place} was opened by process {locked_by}, before a fork: open it again in this process")
     }
 }
 
