@@ -185,7 +185,7 @@ impl Node {
         self.read_here.lock().insert(number);
         let look =
             || if self.has_copy(number) { Some(Ok(true)) } else { self.failure(number).map(|error| Err(poisoned(&error))) };
-        self.arrivals.poll_for(waker, look).unwrap_or(Ok(false))
+        self.arrivals.poll_for(Some(waker), look).unwrap_or(Ok(false))
     }
 
     /// Why a shard has stopped. Without the catalog, no other shard can go on.

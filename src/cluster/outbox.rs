@@ -142,7 +142,7 @@ impl Outbox {
     fn wait_until(&self, patience: Duration, is_reached: impl Fn(&Queue) -> bool) -> bool {
         let look = || is_reached(&self.queue.lock()).then_some(());
         // Most times there is nothing to wait for.
-        look().is_some() || sleep_until(Some(patience), |waker| self.events.poll_for(waker, look)).is_some()
+        look().is_some() || sleep_until(Some(patience), |waker| self.events.poll_for(Some(waker), look)).is_some()
     }
 
     /// Waits until there is something to be sent, and makes a command of it.

@@ -408,17 +408,12 @@ impl Wake for Changes {
 impl Pending<()> for Readable {
     fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<()>> {
         let Self { log, passed, level, changes } = self;
-        loop {
-            let seen = changes.0.get();
+        let look = || {
             let is_readable = log.poll_readable(passed.next_offset, *level, &changes.clone().into())?;
             // Behind the end, the reader would leave out the records that fill the gap.
-            if is_readable || passed.next_offset > log.inner.end.get() || log.has_lost(passed) {
-                return Ok(Some(()));
-            }
-            if !changes.0.wait(seen + 1, waker) {
-                return Ok(None);
-            }
-        }
+            Ok((is_readable || passed.next_offset > log.inner.end.get() || log.has_lost(passed)).then_some(()))
+        };
+        changes.0.poll_for(waker, || look().transpose()).transpose()
     }
 }
 
