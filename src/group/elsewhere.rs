@@ -33,7 +33,7 @@ impl Groups {
         } else {
             self.elsewhere.lock().insert(name.clone(), others);
         }
-        let group = self.live.lock().get(name).cloned();
+        let group = find(&self.live.lock(), name);
         if let Some(group) = group {
             group.with(|members, _| {
                 // Under the lock of the members: what is withdrawn is released as soon as no member has it.
@@ -50,7 +50,7 @@ impl Groups {
 
     /// The other brokers have removed the members on this one, because it did not answer. They join again.
     pub(crate) fn tell_again(&self) {
-        let groups: Vec<_> = self.live.lock().values().cloned().collect();
+        let groups = self.live.lock().clone();
         groups.iter().for_each(Group::tell_again);
     }
 }

@@ -140,7 +140,8 @@ pub(crate) struct Groups {
     /// The members on other brokers, by group.
     elsewhere: Mutex<BTreeMap<Arc<str>, Vec<MemberDescription>>>,
     pub(crate) offsets: Arc<OffsetLog>,
-    live: Mutex<BTreeMap<Arc<str>, Arc<Group>>>,
+    /// In the order of their names.
+    live: Mutex<Vec<Arc<Group>>>,
 }
 
 /// A group that is in use.
@@ -168,12 +169,12 @@ impl Groups {
         check_name(name)?;
         self.timer.start()?;
         let mut live = self.live.lock();
-        if let Some(group) = live.get(name) {
-            return Ok(group.clone());
+        if let Some(group) = find(&live, name) {
+            return Ok(group);
         }
         if live.len().is_power_of_two() || live.len() >= GROUPS_MAX {
             // Nobody can get one of them while the lock is held.
-            live.retain(|_, group| Arc::strong_count(group) > 1 || !group.members.lock().is_empty());
+            live.retain(|group| Arc::strong_count(group) > 1 || !group.members.lock().is_empty());
         }
         if live.len() >= GROUPS_MAX {
             bail!(TooLarge, "{GROUPS_MAX} groups are in use, which is the limit");
@@ -188,13 +189,14 @@ impl Groups {
             #[cfg(feature = "cluster")]
             elsewhere: Mutex::default(),
         });
-        live.insert(group.name.clone(), group.clone());
+        let at = live.partition_point(|other| other.name < group.name);
+        live.insert(at, group.clone());
         Ok(group)
     }
 
     /// Tells the members of all groups that topics were created, changed or deleted. The caller has to call the wakers that this returns.
     pub(crate) fn update_topics(&self, facts_of: FactsOf<'_>) -> Vec<Waker> {
-        let groups: Vec<_> = self.live.lock().values().cloned().collect();
+        let groups = self.live.lock().clone();
         let mut wakers = Vec::new();
         for group in groups {
             group.with(|members, _| {
@@ -209,7 +211,7 @@ impl Groups {
     /// The names of the groups that have members, or have committed something.
     pub(crate) fn names(&self) -> Vec<Arc<str>> {
         let mut names: BTreeSet<_> = self.offsets.groups().into_iter().collect();
-        let live: Vec<_> = self.live.lock().values().cloned().collect();
+        let live = self.live.lock().clone();
         names.extend(live.into_iter().filter(|group| !group.members.lock().is_empty()).map(|group| group.name.clone()));
         names.extend(self.elsewhere.lock().keys().cloned());
         names.into_iter().collect()
@@ -225,7 +227,7 @@ impl Groups {
         open: impl Fn(&TopicPartition) -> Option<(u128, Result<Partition>)>,
     ) -> Result<GroupDescription> {
         let name = Arc::<str>::from(name);
-        let live = self.live.lock().get(&name).cloned();
+        let live = find(&self.live.lock(), &name);
         let (mut state, assignor, mut members) = live.map_or((GroupState::Empty, None, Vec::new()), |group| {
             let members = group.members.lock();
             let descriptions = members.descriptions().into_iter().map(|(_, description)| description).collect();
@@ -252,6 +254,10 @@ impl Groups {
         let partitions = owners.into_iter().filter_map(describe).collect();
         Ok(GroupDescription { name, state, assignor: assignor.unwrap_or_default(), members, partitions })
     }
+}
+
+fn find(live: &[Arc<Group>], name: &str) -> Option<Arc<Group>> {
+    live.binary_search_by_key(&name, |group| &group.name).ok().map(|at| live[at].clone())
 }
 
 impl Group {
