@@ -305,6 +305,26 @@ fn damage() {
 }
 
 #[test]
+fn a_closed_pipe_does_not_hide_damage() {
+    // Each command has to print more than its buffer holds. `verify` prints the name in each line.
+    let name = "n".repeat(249);
+    let (_dir, data) = with_topic(&format!("{name} --partitions 400"));
+    feed(&data, &format!("produce {name} --key-separator : --batch 1"), format!("k:{}\n", "x".repeat(300_000)).repeat(2)).ok();
+    let directories = (0..400).map(|number| data.join(format!("{name}/{number}")));
+    let (used, empty): (Vec<_>, Vec<_>) = directories.partition(|directory| directory.join("tail-1").exists());
+    empty.iter().for_each(|directory| fs::remove_dir_all(directory).unwrap());
+    let code = |args: &str| {
+        let (_, closed) = std::io::pipe().unwrap();
+        on(&data, args).stdout(closed).output().unwrap().status.code()
+    };
+    let (verified, consumed) = (code("verify"), code(&format!("consume {name}")));
+    let segment = used[0].join("tail-1");
+    damage_batch(&segment, 0);
+    let dumped = code(&format!("dump --records {}", segment.display()));
+    assert_eq!([verified, consumed, dumped], [Some(3); 3]);
+}
+
+#[test]
 fn a_page_is_served_beside_a_writer() {
     let (_dir, data) = with_topic("orders");
     let _writer = Broker::open(&data).unwrap();

@@ -1,6 +1,6 @@
 //! `annals consume`: prints the records of a topic.
 
-use super::failure::{Failure, Failures, NO_PARTITION, OFFSET_OF_MANY, Outcome, TOPIC_GONE, missing};
+use super::failure::{CLOSED_PIPE, Failure, Failures, NO_PARTITION, OFFSET_OF_MANY, Outcome, TOPIC_GONE, missing};
 use super::output::{Format, Output, Progress};
 use super::values::{parse_start, partition_number};
 use super::{CENTURY, DataDirectory};
@@ -85,7 +85,11 @@ pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome
     let mut consumption =
         Consumption { options, broker, topic, partition_count, sources: Vec::new(), out, progress, left, failures };
     partitions.into_iter().try_for_each(|partition| consumption.add(partition, options.from))?;
-    consumption.run()?;
+    match consumption.run() {
+        // Damage that was found before still decides about the exit code.
+        Err(failure) if failure.is(CLOSED_PIPE) => {}
+        result => result?,
+    }
     consumption.sources.clear();
     consumption.broker.close()?;
     consumption.failures.outcome()

@@ -60,7 +60,7 @@ pub const ADDRESS: Advice = Advice(1, "stop the program that uses this address, 
 pub const DAMAGE: Advice = Advice(3, "list all damage with `annals verify`");
 pub const DAMAGE_FOUND: Advice = Advice(3, "restore from a copy, or save the good records with `annals repair TOPIC --to DIR`");
 /// The reader of standard output has closed the pipe. This is no error.
-const CLOSED_PIPE: Advice = Advice(0, "");
+pub const CLOSED_PIPE: Advice = Advice(0, "");
 
 impl Failure {
     pub fn new(advice: Advice, message: impl fmt::Display) -> Self {

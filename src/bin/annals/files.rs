@@ -83,12 +83,13 @@ pub fn dump(options: &DumpOptions, out: &mut Output) -> Outcome {
             result = writeln!(out, "{part}");
         }
     });
-    result?;
     dumped.map_err(|error| match error.kind() {
         ErrorKind::InvalidInput => Failure::new(NOT_OUR_FILE, error),
         _ => missing(NO_FILE)(error),
     })?;
-    refuse_damage(DAMAGE, &options.file, damage_count)
+    refuse_damage(DAMAGE, &options.file, damage_count)?;
+    // Last, because a closed pipe ends a command without an error.
+    Ok(result?)
 }
 
 fn refuse_damage(advice: Advice, path: &Path, count: u64) -> Outcome {
@@ -99,6 +100,13 @@ fn refuse_damage(advice: Advice, path: &Path, count: u64) -> Outcome {
 }
 
 pub fn verify(options: &VerifyOptions, data: &DataDirectory, out: &mut Output) -> Outcome {
+    // Printed at the end, because a closed pipe ends a command without an error.
+    let mut report = Vec::new();
+    let verified = find_damage(options, data, &mut report);
+    verified.and(out.write_all(&report).map_err(Failure::from))
+}
+
+fn find_damage(options: &VerifyOptions, data: &DataDirectory, out: &mut Vec<u8>) -> Outcome {
     let broker = data.read()?;
     let names = options.topic.as_ref().map_or_else(|| broker.topics(), |name| Ok(vec![name.clone()]))?;
     if names.is_empty() && !data.path()?.join("~lock").exists() {
@@ -163,7 +171,7 @@ pub fn verify(options: &VerifyOptions, data: &DataDirectory, out: &mut Output) -
 }
 
 /// Prints what is damaged, and returns how much.
-fn show_damage(out: &mut Output, partition: &str, found: annals::Result<Vec<Damage>>) -> Outcome<u64> {
+fn show_damage(out: &mut Vec<u8>, partition: &str, found: annals::Result<Vec<Damage>>) -> Outcome<u64> {
     let place = |Damage { file, position, message, .. }: &Damage| format!("{file} at position {position}: {message}");
     let places: Vec<_> = match found {
         Err(error) if [ErrorKind::Corrupt, ErrorKind::Io].contains(&error.kind()) => vec![error.to_string()],
