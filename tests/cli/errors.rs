@@ -118,6 +118,16 @@ fn names_and_values() {
 }
 
 #[test]
+fn an_empty_directory_does_not_become_a_data_directory() {
+    let dir = TempDir::new();
+    for args in ["produce x", "topic delete x", "consume x --group g", "verify"] {
+        let run = run(&dir, args);
+        assert_eq!(fs::read_dir(&*dir).unwrap().count(), 0, "{args}");
+        refused("no-data", run);
+    }
+}
+
+#[test]
 fn a_topic_is_deleted_while_it_is_followed() {
     for args in ["consume orders --follow", "consume orders --follow --partition 1"] {
         let (_dir, data) = with_topic("orders --partitions 3");

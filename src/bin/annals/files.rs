@@ -2,8 +2,7 @@
 
 use super::DataDirectory;
 use super::failure::{
-    Advice, BAD_PLACE, DAMAGE, DAMAGE_FOUND, Failure, Failures, NO_DATA, NO_FILE, NO_PARTITION, NOT_OUR_FILE, Outcome, READ_ONLY,
-    missing,
+    Advice, BAD_PLACE, DAMAGE, DAMAGE_FOUND, Failure, Failures, NO_FILE, NO_PARTITION, NOT_OUR_FILE, Outcome, READ_ONLY, missing,
 };
 use super::output::{Output, Progress};
 use super::values::{count_of, partition_number};
@@ -109,10 +108,7 @@ pub fn verify(options: &VerifyOptions, data: &DataDirectory, out: &mut Output) -
 fn find_damage(options: &VerifyOptions, data: &DataDirectory, out: &mut Vec<u8>) -> Outcome {
     let broker = data.read()?;
     let names = options.topic.as_ref().map_or_else(|| broker.topics(), |name| Ok(vec![name.clone()]))?;
-    if names.is_empty() && !data.path()?.join("~lock").exists() {
-        // For example, its disk is not mounted.
-        return Err(Failure::new(NO_DATA, format_args!("{} is no data directory", data.path()?.display())));
-    }
+    data.check_is_data(&broker)?;
     let mut progress = Progress::new("partitions verified", true);
     let (mut topic_count, mut partition_count, mut offset_count, mut damage_count) = (names.len() as u64, 0, 0, 0);
     let mut failures = Failures::default();

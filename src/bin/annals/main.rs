@@ -153,8 +153,17 @@ impl DataDirectory {
     /// Opens an existing directory for writing.
     fn open(&self) -> Outcome<Broker> {
         // So a mistyped path does not become a new directory.
-        self.read()?;
+        self.check_is_data(&self.read()?)?;
         self.create()
+    }
+
+    /// Refuses a directory that no broker has written to. For example, its disk is not mounted.
+    fn check_is_data(&self, broker: &Broker) -> Outcome {
+        let path = self.path()?;
+        if !path.join("~lock").exists() && broker.topics()?.is_empty() {
+            return Err(Failure::new(NO_DATA, format_args!("{} is no data directory", path.display())));
+        }
+        Ok(())
     }
 
     /// Changes something in an existing directory.
