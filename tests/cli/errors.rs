@@ -63,6 +63,7 @@ fn usage() {
         "consume orders --group g --partition 0",
         "consume orders --key-separator :",
         "topic create x --retention 7d,7d",
+        "topic alter orders --retention 30",
         "topic create x --compaction never",
         "topic create x --segment-bytes-max 1line",
         "topic create x --segment-age-max soon",

@@ -114,6 +114,9 @@ fn parse_retention(text: &str) -> Result<Retention, String> {
     if let Some((age, size)) = text.split_once(',') {
         return Ok(Retention::AgeOrBytes(parse_duration(age.trim())?, parse_bytes(size.trim())?));
     }
+    if text.parse::<u64>().is_ok() {
+        return Err("this can be an age or a size: write for example 30d or 30GiB".to_owned());
+    }
     let retention = match (parse_duration(text), parse_bytes(text)) {
         (Ok(_), Ok(_)) => return Err("this can be an age or a size: write for example 500min or 500MiB".to_owned()),
         (Ok(age), _) => Ok(Retention::Age(age)),
