@@ -22,11 +22,16 @@ impl<R: Read> Lines<R> {
     ///
     /// Calls `before_read` before each read, because the read may have to wait for input.
     pub fn next(&mut self, mut before_read: impl FnMut() -> Outcome) -> Outcome<Option<&[u8]>> {
-        let failed = |error| Failure::new(INPUT, format_args!("cannot read standard input: {error}"));
-        if self.line.len() > self.len_max {
-            before_read()?;
-            self.input.skip_until(b'\n').map_err(failed)?;
+        // Skips the rest of a line that was cut off.
+        while self.line.len() > self.len_max {
+            self.next_piece(&mut before_read)?;
         }
+        self.next_piece(before_read)
+    }
+
+    /// Reads up to the next line feed, but at most `len_max + 1` bytes.
+    fn next_piece(&mut self, mut before_read: impl FnMut() -> Outcome) -> Outcome<Option<&[u8]>> {
+        let failed = |error| Failure::new(INPUT, format_args!("cannot read standard input: {error}"));
         self.line.clear();
         while self.line.len() <= self.len_max {
             if self.input.buffer().is_empty() {
@@ -63,6 +68,19 @@ mod tests {
             let len = self.1.min(buffer.len());
             self.0.read(&mut buffer[..len])
         }
+    }
+
+    #[test]
+    fn each_read_of_a_skipped_line_is_announced() {
+        let text = b"far too long\na\n";
+        let (mut lines, mut read_count) = (Lines::new(Drip(text, 1), 2), 0);
+        let mut count = || {
+            read_count += 1;
+            Ok(())
+        };
+        lines.next(&mut count).unwrap();
+        assert_eq!(lines.next(&mut count).unwrap().unwrap(), b"a");
+        assert_eq!(read_count, text.len());
     }
 
     #[test]
