@@ -151,6 +151,10 @@ fn a_copy_needs_a_new_place() {
         refused("bad-place", run(&data, &format!("repair orders {args} --to {}", to.display())));
     }
     assert!(!data.join("copy").exists());
+    fs::write(dir.join("file"), "").unwrap();
+    for to in ["file", "file/copy", "none/../copy"] {
+        refused("bad-place", run(&data, &format!("repair orders --to {}", dir.join(to).display())));
+    }
 }
 
 #[test]

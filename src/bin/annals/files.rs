@@ -189,7 +189,8 @@ pub fn repair(options: &RepairOptions, data: &DataDirectory, out: &mut Output) -
 fn copy(options: &RepairOptions, data: &DataDirectory, out: &mut Vec<u8>) -> Outcome {
     // Nobody may append what the copy would not have. If nobody can write there, no lock is needed.
     let broker = data.open().or_else(|failure| if failure.is(READ_ONLY) { data.read() } else { Err(failure) })?;
-    let (name, data, to) = (&options.topic, real_path(data.path()?)?, real_path(&options.to)?);
+    let (name, data) = (&options.topic, real_path(data.path()?)?);
+    let to = real_path(&options.to).map_err(|error| missing(BAD_PLACE)(error.at(options.to.display())))?;
     if to.starts_with(&data) {
         // The copy of a topic has the same id. A broker would take the two for one topic.
         return Err(Failure::new(BAD_PLACE, format_args!("{} is in the data directory", to.display())));
@@ -257,7 +258,7 @@ fn repair_partition(topic: &Path, to: &Path, partition: TopicPartition, out: &mu
 fn create_copy(original: &Path, copy: &Path) -> Outcome<RealDirectory> {
     let owner = std::fs::metadata(original).map_err(|error| annals::Error::from(error).at(original.display()));
     let owner = owner.map_err(missing(NO_PARTITION))?;
-    let directory = RealDirectory::create(copy)?;
+    let directory = RealDirectory::create(copy).map_err(missing(BAD_PLACE))?;
     if !directory.names()?.is_empty() {
         return Err(Failure::new(BAD_PLACE, format_args!("{} is not empty", copy.display())));
     }
