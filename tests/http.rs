@@ -75,6 +75,7 @@ fn wrong_requests_get_a_reason() {
         ("/records", 400, "`topic` is missing"),
         ("/records?topic=nothing", 404, "there is no topic nothing"),
         ("/records?topic=orders&partition=x", 400, "partition is \\\"x\\\""),
+        ("/records?topic=orders&partition=2", 404, "no partition 2"),
         ("/records?topic=orders&from=1", 400, "`from` needs `partition`"),
         ("/records?topic=orders&partition=0&from=1000", 400, "1000"),
     ] {

@@ -159,6 +159,9 @@ fn records(broker: &Broker, query: &BTreeMap<String, String>) -> Result<Value> {
         return Err(invalid("`from` needs `partition`, because each partition has its own offsets".to_owned()));
     }
     let topic = broker.topic(name)?;
+    if let Some(wanted) = wanted.filter(|wanted| *wanted >= topic.partition_count().into()) {
+        bail!(NotFound, "topic {name} has no partition {wanted}");
+    }
     let mut found = Vec::new();
     let count = if wanted.is_some() { count } else { count.min(SHOWN_RECORDS_MAX / u64::from(topic.partition_count())).max(1) };
     for number in 0..topic.partition_count() {
