@@ -2,7 +2,7 @@
 
 mod support;
 
-use annals::{Broker, Header, Record, Timestamp, TopicOptions, http};
+use annals::{Broker, Header, Partition, Record, Timestamp, TopicOptions, http};
 use serde_json::Value;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -66,6 +66,28 @@ fn topics_groups_and_records_are_shown() {
     let some = json(address, "/records?topic=orders&partition=0&from=42&count=2");
     assert_eq!((some.as_array().unwrap().len(), &some[0]["value"]), (2, &"42".into()));
     assert_eq!(some[0]["headers"], serde_json::json!([["shop", "Ulm"]]));
+}
+
+#[test]
+fn records_behind_a_gap_are_shown() {
+    let dir = support::TempDir::new();
+    let broker = Broker::open(dir.join("data")).unwrap();
+    let orders = broker.create_topic("orders", TopicOptions::new()).unwrap();
+    for value in ["lost", "good"] {
+        orders.partition(0).unwrap().append((0..5).map(|_| Record::new(value))).wait().unwrap();
+    }
+    broker.close().unwrap();
+    let (place, damaged) = (dir.join("data/orders/0"), dir.join("damaged"));
+    std::fs::rename(&place, &damaged).unwrap();
+    let mut bytes = std::fs::read(damaged.join("tail-1")).unwrap();
+    let position = bytes.windows(4).position(|bytes| bytes == b"lost").unwrap();
+    bytes[position] ^= 1;
+    std::fs::write(damaged.join("tail-1"), bytes).unwrap();
+    Partition::repair(&damaged, &place).unwrap();
+
+    let found = json(serve(&Broker::open(dir.join("data")).unwrap()), "/records?topic=orders&partition=0&from=0&count=2");
+    let offsets: Vec<_> = found.as_array().unwrap().iter().map(|record| record["offset"].as_u64().unwrap()).collect();
+    assert_eq!(offsets, [5, 6]);
 }
 
 #[test]

@@ -175,11 +175,15 @@ fn records(broker: &Broker, query: &BTreeMap<String, String>) -> Result<Value> {
         };
         let last = partition.durable_offset().saturating_sub(count).max(partition.log_start_offset());
         let from = from.unwrap_or(last);
-        for records in partition.read(from).until(from.saturating_add(count)) {
+        // Offsets can have gaps, so the records are counted.
+        let (mut reader, found_max) = (partition.read(from), found.len() + count as usize);
+        while found.len() < found_max
+            && let Some(records) = reader.next()
+        {
             if records.is_err() && wanted.is_none() {
                 break;
             }
-            found.extend(records?.iter().map(|record| show(number, &record)));
+            found.extend(records?.iter().take(found_max - found.len()).map(|record| show(number, &record)));
         }
     }
     Ok(found.into())
