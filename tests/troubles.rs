@@ -495,8 +495,11 @@ fn root_does_not_lock_out_a_service_that_writes_by_its_group() -> Result<()> {
     let data = TempDir::new();
     if give_away(&data, 0, 1000) {
         fs::set_permissions(&data, std::os::unix::fs::PermissionsExt::from_mode(0o770))?;
-        Partition::open(data.join("log"))?.append([Record::new("a")]).wait()?;
-        for (name, rights) in [("log", 0o070), ("log/tail-1", 0o060), ("log/~lock", 0o060)] {
+        RealDirectory::create(data.join("private"))?;
+        fs::create_dir(data.join("by the umask"))?;
+        assert_eq!(fs::metadata(data.join("private"))?.mode(), fs::metadata(data.join("by the umask"))?.mode());
+        Broker::open(&data)?.create_topic("t", TopicOptions::new())?.partition(0)?.append([Record::new("a")]).wait()?;
+        for (name, rights) in [("t", 0o070), ("t/0/tail-1", 0o060), ("~lock", 0o060)] {
             let facts = fs::metadata(data.join(name))?;
             assert_eq!((facts.gid(), facts.mode() & 0o070), (1000, rights), "{name}");
         }

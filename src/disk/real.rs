@@ -98,7 +98,7 @@ impl RealDirectory {
         match (Self::open(path), path.parent(), path.file_name()) {
             (Err(error), Some(parent), Some(name)) if error.kind() == ErrorKind::NotFound => {
                 let parent = Self::create(if parent.as_os_str().is_empty() { Path::new(".") } else { parent })?;
-                parent.make_directory(name.as_ref())?;
+                parent.make_directory(name.as_ref(), false)?;
                 // Otherwise the next call would take it for one that survives a power cut.
                 let remove = || rustix::fs::unlinkat(&parent.top, parent.relative.join(name), AtFlags::REMOVEDIR);
                 parent.sync().inspect_err(|_| remove().unwrap_or_default())?;
@@ -150,24 +150,26 @@ impl RealDirectory {
     }
 
     /// Creates a directory in this one, unless it is there.
-    fn make_directory(&self, name: &Path) -> Result<()> {
+    fn make_directory(&self, name: &Path, is_in_data: bool) -> Result<()> {
         let relative = self.relative.join(name);
-        let create = || match rustix::fs::mkdirat(&self.top, &relative, Mode::from_raw_mode(0o777)) {
+        let give = || self.give_to_owner(name, open_directory(&self.top, &relative)?.as_fd(), is_in_data);
+        let created = match rustix::fs::mkdirat(&self.top, &relative, Mode::from_raw_mode(0o777)) {
             Err(Errno::EXIST) => Ok(()),
             Err(error) => Err(error.into()),
-            Ok(()) => self.give_to_owner(name, open_directory(&self.top, &relative)?.as_fd()),
+            // Otherwise the next call would find it there, and leave it to root.
+            Ok(()) => give().inspect_err(|_| _ = rustix::fs::unlinkat(&self.top, &relative, AtFlags::REMOVEDIR)),
         };
-        create().map_err(|error| failed(&self.path.join(name), error))
+        created.map_err(|error| failed(&self.path.join(name), error))
     }
 
-    /// Gives `name` to the owner of this directory if root has created it.
-    fn give_to_owner(&self, name: &Path, created: BorrowedFd<'_>) -> io::Result<()> {
+    /// Gives `name` to the owner of this directory if root has created it. `is_in_data`: this is no parent of the data directory.
+    fn give_to_owner(&self, name: &Path, created: BorrowedFd<'_>, is_in_data: bool) -> io::Result<()> {
         let present = rustix::fs::fstat(created)?;
         if present.st_uid != 0 || !geteuid().is_root() {
             return Ok(());
         }
         let owner = self.facts_beside(name, created, ".")?;
-        if owner.st_uid == 0 && owner.st_gid != 0 && owner.st_mode & 0o020 != 0 {
+        if is_in_data && owner.st_uid == 0 && owner.st_gid != 0 && owner.st_mode & 0o020 != 0 {
             // The service writes here as a member of the group, so the group gets the rights of root.
             rustix::fs::fchmod(created, Mode::from_raw_mode(present.st_mode | (present.st_mode & 0o700) >> 3))?;
         }
@@ -270,7 +272,7 @@ impl Directory for RealDirectory {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => self.open_file(name, OFlags::RDWR | OFlags::TRUNC),
             file => file.and_then(|file| {
                 // Otherwise the next call would find it there, and leave it to root.
-                self.give_to_owner(name.as_ref(), file.as_fd()).inspect_err(|_| drop(self.remove(name))).map(|()| file)
+                self.give_to_owner(name.as_ref(), file.as_fd(), true).inspect_err(|_| drop(self.remove(name))).map(|()| file)
             }),
         };
         self.opened(name, file, true)
@@ -318,7 +320,7 @@ impl Directory for RealDirectory {
     }
 
     fn create_directory(&self, name: &str) -> Result<Arc<dyn Directory>> {
-        self.make_directory(name.as_ref())?;
+        self.make_directory(name.as_ref(), true)?;
         self.open_directory(name)
     }
 
@@ -342,7 +344,7 @@ impl Directory for RealDirectory {
         };
         if let Some(file) = &file {
             self.named(LOCK_NAME, lock(file.as_fd())?)?;
-            self.named(LOCK_NAME, self.give_to_owner(LOCK_NAME.as_ref(), file.as_fd()))?;
+            self.named(LOCK_NAME, self.give_to_owner(LOCK_NAME.as_ref(), file.as_fd(), true))?;
             // Others only read this to tell who it is. It has the same length each time, because cutting a file is slow.
             let _ = file.write_all_at(format!("{:<10}\n", std::process::id()).as_bytes(), 0);
         }
