@@ -635,3 +635,14 @@ fn records_become_older_if_a_program_starts_more_than_once_a_second() -> Result<
     assert_eq!(open()?.log_start_offset(), 10);
     Ok(())
 }
+
+#[test]
+fn a_lookup_by_time_fails_only_if_the_record_may_be_in_a_missing_file() -> Result<()> {
+    for (missing, expected) in [("00000000000000000000.log", Err(ErrorKind::Corrupt)), (SECOND_FILE, Ok(Some(0)))] {
+        let path = export(&six_files()?)?;
+        fs::remove_file(path.join(missing))?;
+        let found = small_files().open_read_only(&path)?.offset_for_time(Timestamp::from_millis(0));
+        assert_eq!(found.map_err(|error| error.kind()), expected);
+    }
+    Ok(())
+}

@@ -120,11 +120,16 @@ impl Partition {
     }
 
     fn find_time(&self, start: u64, timestamp: Timestamp) -> Result<Option<u64>> {
-        for base_offset in self.inner.base_offsets() {
-            if self.inner.facts(base_offset)?.max_timestamp < timestamp {
-                continue;
-            }
-            let from = self.inner.segment_of(base_offset)?.offset_before(timestamp)?;
+        let bases = self.inner.base_offsets();
+        // If the first file is missing, the record may have been in it.
+        let missing = bases.first().is_some_and(|first| *first > start).then_some(start);
+        for base_offset in missing.into_iter().chain(bases) {
+            let from = match unless(ErrorKind::Corrupt, self.inner.facts(base_offset))? {
+                Some(facts) if facts.max_timestamp < timestamp => continue,
+                Some(_) => self.inner.segment_of(base_offset)?.offset_before(timestamp)?,
+                // The reader finds the record, or the damage before it.
+                None => base_offset,
+            };
             // The index is only a lower bound.
             // If this process only reads, the record may not be on the disk yet.
             for records in self.read(from.max(start)).level(Durability::Written) {
