@@ -19,7 +19,7 @@ use fastrand::Rng;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
@@ -393,7 +393,7 @@ impl Producer {
             Unflushed { open, on_its_way, error, records }
         });
         let unflushed = Mutex::new(Ok(unflushed.collect()));
-        Receipt::pending(Arc::new(Flush { producer: self.inner.clone(), unflushed }), 0)
+        Receipt::pending(Arc::new(Flush { producer: Arc::downgrade(&self.inner), unflushed }), 0)
     }
 
     /// Flushes the producer, waits for the result, and drops this handle.
@@ -463,7 +463,7 @@ impl TopicBatches {
 
 /// A flush that is not finished.
 struct Flush {
-    producer: Arc<Inner>,
+    producer: Weak<Inner>,
     /// The partitions that are left, or the error that has ended the flush.
     unflushed: Mutex<Result<Vec<Unflushed>>>,
 }
@@ -491,9 +491,12 @@ impl Pending<()> for Flush {
             let error = open.state.lock().error.take().inspect(|_| open.log.forget_unflushed()).or_else(|| error.clone());
             let is_done = || Ok(open.durability() == Durability::Written || open.log.wait_durable(records, waker)?);
             let is_done = error.map_or_else(is_done, Err);
-            if is_done.is_err() && open.log.is_closed() {
+            if is_done.is_err()
+                && open.log.is_closed()
+                && let Some(producer) = self.producer.upgrade()
+            {
                 // It can store nothing any more. One that has failed can be reopened, and may bring its records back.
-                self.producer.partitions.lock().forget(&|other| Arc::ptr_eq(other, open));
+                producer.partitions.lock().forget(&|other| Arc::ptr_eq(other, open));
             }
             match is_done {
                 Ok(true) => drop(unflushed.pop()),

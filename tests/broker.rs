@@ -1042,3 +1042,14 @@ fn an_earlier_flush_does_not_hide_an_error_from_a_later_one() -> Result<()> {
     assert_eq!(later.map(|flush| kind(flush.wait())), [ErrorKind::NoSpace; 2]);
     producer.flush().wait().and(log.flush().wait())
 }
+
+#[test]
+fn the_receipt_of_a_flush_does_not_keep_a_producer_alive() -> Result<()> {
+    let (broker, topic) = topic(1);
+    let producer = broker.producer().linger(SECOND).build()?;
+    let flush = producer.flush();
+    producer.send(&topic, Record::new("a"))?;
+    drop(producer);
+    assert_eq!(values(&topic.partition(0)?), ["a"]);
+    flush.wait()
+}
