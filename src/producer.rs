@@ -382,15 +382,15 @@ impl Producer {
         // One that has failed comes last, because it returns its error until it is reopened, and would hide those of others.
         let (mut open, failed): (Vec<_>, Vec<_>) = all.into_iter().partition(|open| !open.log.has_failed());
         open.extend(failed);
-        open.iter().for_each(|open| open.append());
-        let unflushed = open.into_iter().rev().map(|open| {
+        let last_batches: Vec<_> = open.iter().map(|open| open.append_last()).collect();
+        let unflushed = open.into_iter().zip(last_batches).rev().map(|(open, (last_batch, error))| {
             let (mut state, records) = (open.state.lock(), open.log.all_appended());
             if open.note_cut(&mut state) {
                 state.truncations = records.truncations;
             }
-            let (on_its_way, error) = (state.on_its_way.clone(), state.error.clone());
+            let error = error.or_else(|| state.error.clone());
             drop(state);
-            Unflushed { open, on_its_way, error, records }
+            Unflushed { open, last_batch, error, records }
         });
         let unflushed = Mutex::new(Ok(unflushed.collect()));
         Receipt::pending(Arc::new(Flush { producer: Arc::downgrade(&self.inner), unflushed }), 0)
@@ -471,8 +471,8 @@ struct Flush {
 /// A partition that is being flushed.
 struct Unflushed {
     open: Arc<OpenBatch>,
-    /// The last batch that the other brokers had not taken yet.
-    on_its_way: Option<Arc<SentBatch>>,
+    /// The last batch that had no result when the flush began.
+    last_batch: Option<Arc<SentBatch>>,
     /// The error that was not reported when the flush began. An earlier flush may take it from the batch meanwhile.
     error: Option<Error>,
     /// What has to be durable.
@@ -484,11 +484,12 @@ impl Pending<()> for Flush {
     fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<()>> {
         let mut result = self.unflushed.lock();
         let unflushed = result.as_mut().map_err(|error| error.clone())?;
-        while let Some(Unflushed { open, on_its_way, error, records }) = unflushed.last() {
-            if !on_its_way.as_ref().is_none_or(|batch| batch.has_result.wait(1, waker)) {
+        while let Some(Unflushed { open, last_batch, error, records }) = unflushed.last() {
+            if !last_batch.as_ref().is_none_or(|batch| batch.has_result.wait(1, waker)) {
                 return Ok(None);
             }
             let error = open.state.lock().error.take().inspect(|_| open.log.forget_unflushed()).or_else(|| error.clone());
+            let error = error.or_else(|| last_batch.as_ref()?.result.get()?.clone().err());
             let is_done = || Ok(open.durability() == Durability::Written || open.log.wait_durable(records, waker)?);
             let is_done = error.map_or_else(is_done, Err);
             if is_done.is_err()
@@ -696,6 +697,15 @@ impl OpenBatch {
                 self.fail(error);
             }
         }
+    }
+
+    /// The same for a flush. Returns what was not settled before: the last batch without a result, and the error that was not reported.
+    fn append_last(&self) -> (Option<Arc<SentBatch>>, Option<Error>) {
+        let state = self.state.lock();
+        let unsettled = (state.sent.clone().or_else(|| state.on_its_way.clone()), state.error.clone());
+        drop(state);
+        self.append();
+        unsettled
     }
 
     /// Returns `false` if the append would have to wait for the disk.
