@@ -320,7 +320,9 @@ impl Topic {
     pub(crate) fn refresh(&self, parent: &dyn Directory) -> Result<bool> {
         let found = unless(ErrorKind::NotFound, self.inner.shared.with_files(|| read(parent, &self.inner.name)))?;
         let Some((.., options)) = found.filter(|(_, id, _)| *id == self.inner.id) else { return Ok(false) };
-        self.set_options(options);
+        if options != self.options() {
+            self.set_options(options);
+        }
         Ok(true)
     }
 
