@@ -48,7 +48,8 @@ use std::time::Duration;
 /// Records that were polled and not committed come again, to this member or to another one.
 ///
 /// The partitions of a member change only while it polls, and when it is closed. So it has to poll often: a member that does not poll for
-/// [`poll_interval_max`](ConsumerOptions::poll_interval_max) loses them to other members when these poll. A consumer that is dropped,
+/// [`poll_interval_max`](ConsumerOptions::poll_interval_max) loses them to other members when these poll, or at once if they are
+/// on other brokers. A consumer that is dropped,
 /// also by a panic, leaves its group at once, unless it has a [`group_instance_id`](ConsumerOptions::group_instance_id).
 ///
 /// # What is not promised
