@@ -296,6 +296,9 @@ fn refuse_others(directory: &dyn Directory) -> Result<()> {
     if let Some(name) = OLD_FILES.into_iter().find(|name| has_file(name)) {
         bail!(Unsupported, "{path} has a file {name}: it was written by annals 0.1, which this version cannot read");
     }
+    if has_file("topic") {
+        bail!(InvalidInput, "{path} is a topic: open the directory above it");
+    }
     if has_file("state") {
         bail!(InvalidInput, "{path} is a single partition: open it with `Partition::open`");
     }
@@ -386,7 +389,7 @@ impl Broker {
     /// - `Locked`: another process or another handle has the directory open. This waits a second for the background thread of a broker that
     ///   was just dropped.
     /// - `Unsupported`: the directory was written by annals 0.1.
-    /// - `InvalidInput`: the directory holds a single partition, or belongs to a broker of a cluster.
+    /// - `InvalidInput`: the directory is a single partition or a topic, or belongs to a broker of a cluster.
     /// - `ReadOnly`: this user may not write there.
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
         BrokerOptions::new().open(path)

@@ -1053,3 +1053,11 @@ fn the_receipt_of_a_flush_does_not_keep_a_producer_alive() -> Result<()> {
     assert_eq!(values(&topic.partition(0)?), ["a"]);
     flush.wait()
 }
+
+#[test]
+fn the_directory_of_a_topic_is_no_broker() -> Result<()> {
+    let disk = SimDisk::new(1);
+    open(&disk)?.create_topic("t", TopicOptions::new())?;
+    assert_eq!(kind(Broker::options().open_in(disk.root().open_directory("t")?)), ErrorKind::InvalidInput);
+    Ok(())
+}
