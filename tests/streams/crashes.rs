@@ -220,7 +220,7 @@ fn check(broker: &Broker) {
         read(&groups.partition(partition).unwrap(), |record| {
             let (group, value) = (text(record.key().unwrap()), text(record.value()));
             let (key, count) = value.rsplit_once(' ').unwrap();
-            let (key, count) = (key.trim_end(), count.parse().unwrap());
+            let (key, count) = (key.trim_ascii_end(), count.parse().unwrap());
             let before = last.insert((group.to_owned(), key.to_owned()), count);
             assert!(before < Some(count), "{key} {count} came after {before:?}");
             found.push((group.to_owned(), format!("{key} {count}")));
