@@ -24,13 +24,14 @@ const VALUE: [u8; 100] = [7; 100];
 const FIGURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instructions.txt");
 
 /// What is measured, and the most that it shall take.
-const WORKLOADS: [(&str, u64); 7] = [
+const WORKLOADS: [(&str, u64); 8] = [
     ("append", 600),
     ("append-batch", 200),
     ("send", 900),
     ("send-linger", 450),
     ("read", 500),
     ("read-batch", 140),
+    ("read-mixed", 140),
     ("poll", 300),
 ];
 
@@ -114,9 +115,13 @@ fn run(workload: &str, directory: &Path) -> Result<()> {
             let log = open_log(directory)?;
             measured(|| append::<BATCH>(&log))
         }
-        "read" | "read-batch" => {
+        "read" | "read-batch" | "read-mixed" => {
             let log = open_log(directory)?;
-            if workload == "read" { append::<1>(&log) } else { append::<BATCH>(&log) }?;
+            match workload {
+                "read" => append::<1>(&log),
+                "read-batch" => append::<BATCH>(&log),
+                _ => append_mixed(&log),
+            }?;
             measured(|| {
                 let mut bytes = 0;
                 for records in log.read(0) {
@@ -163,6 +168,14 @@ fn record() -> Record<'static> {
 fn append<const COUNT: usize>(log: &Partition) -> Result<()> {
     for _ in 0..RECORDS / COUNT {
         log.append((0..COUNT).map(|_| record())).wait()?;
+    }
+    Ok(())
+}
+
+/// Appends batches with values of 99 and 101 bytes in turn. They are decoded in a slower way than values of one size.
+fn append_mixed(log: &Partition) -> Result<()> {
+    for _ in 0..RECORDS / BATCH {
+        log.append((0..BATCH).map(|index| Record::new(&[7; 101][index % 2 * 2..]))).wait()?;
     }
     Ok(())
 }
