@@ -374,3 +374,31 @@ fn the_mark_of_truncated_records_does_not_come_back() -> Result<()> {
     }
     Ok(())
 }
+
+/// The first append to a closed log writes zeros over its index. A large index takes several writes.
+#[test]
+fn a_stop_inside_a_large_index_loses_nothing() -> Result<()> {
+    const COUNT: u64 = 1800;
+    let open = |disk: &SimDisk| Partition::options().maintenance(Maintenance::Manual).open_in(disk.root());
+    let closed = SimDisk::new(1);
+    let log = open(&closed)?;
+    (0..COUNT).for_each(|_| drop(log.append([Record::new(&[7; 4096])])));
+    log.close()?;
+    for stop_after in 0.. {
+        let disk = closed.after_kill();
+        let log = open(&disk)?;
+        disk.stop_after(stop_after);
+        let is_stored = log.append([Record::new("more")]).wait().is_ok();
+        for image in [disk.after_kill(), disk.after_power_cut()] {
+            let log = open(&image)?;
+            assert!(log.append([Record::new("last")]).wait()?.offset() >= COUNT + u64::from(is_stored), "{stop_after}");
+            for offset in [1, COUNT / 2, COUNT - 1] {
+                assert_eq!(log.read(offset).next().unwrap()?.first().unwrap().offset(), offset, "{stop_after}");
+            }
+        }
+        if is_stored {
+            break;
+        }
+    }
+    Ok(())
+}
