@@ -9,7 +9,7 @@ mod replicated;
 
 use crate::broker::Broker;
 use crate::partition::Partition;
-use crate::receipt::{Appended, Durability, Pending, Receipt, Stored};
+use crate::receipt::{Appended, Durability, FlushError, Pending, Receipt, Stored};
 use crate::record::{Batch, Record};
 use crate::schedule::{Maintenance, Work};
 use crate::topic::Topic;
@@ -383,14 +383,13 @@ impl Producer {
         let (mut open, failed): (Vec<_>, Vec<_>) = all.into_iter().partition(|open| !open.log.has_failed());
         open.extend(failed);
         let last_batches: Vec<_> = open.iter().map(|open| open.append_last()).collect();
-        let unflushed = open.into_iter().zip(last_batches).rev().map(|(open, (last_batch, error))| {
+        let unflushed = open.into_iter().zip(last_batches).rev().map(|(open, (last_batch, reports))| {
             let (mut state, records) = (open.state.lock(), open.log.all_appended());
             if open.note_cut(&mut state) {
                 state.truncations = records.truncations;
             }
-            let error = error.or_else(|| state.error.clone());
             drop(state);
-            Unflushed { open, last_batch, error, records }
+            Unflushed { open, last_batch, reports, records }
         });
         let unflushed = Mutex::new(Ok(unflushed.collect()));
         Receipt::pending(Arc::new(Flush { producer: Arc::downgrade(&self.inner), unflushed }), 0)
@@ -473,8 +472,8 @@ struct Unflushed {
     open: Arc<OpenBatch>,
     /// The last batch that had no result when the flush began.
     last_batch: Option<Arc<SentBatch>>,
-    /// The error that was not reported when the flush began. An earlier flush may take it from the batch meanwhile.
-    error: Option<Error>,
+    /// See [`FlushError::report`].
+    reports: u64,
     /// What has to be durable.
     records: Appended,
 }
@@ -484,14 +483,12 @@ impl Pending<()> for Flush {
     fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<()>> {
         let mut result = self.unflushed.lock();
         let unflushed = result.as_mut().map_err(|error| error.clone())?;
-        while let Some(Unflushed { open, last_batch, error, records }) = unflushed.last() {
+        while let Some(Unflushed { open, last_batch, reports, records }) = unflushed.last() {
             if !last_batch.as_ref().is_none_or(|batch| batch.has_result.wait(1, waker)) {
                 return Ok(None);
             }
-            let error = open.state.lock().error.take().inspect(|_| open.log.forget_unflushed()).or_else(|| error.clone());
-            let error = error.or_else(|| last_batch.as_ref()?.result.get()?.clone().err());
             let is_done = || Ok(open.durability() == Durability::Written || open.log.wait_durable(records, waker)?);
-            let is_done = error.map_or_else(is_done, Err);
+            let is_done = open.report_error(*reports).map_or_else(is_done, Err);
             if is_done.is_err()
                 && open.log.is_closed()
                 && let Some(producer) = self.producer.upgrade()
@@ -543,8 +540,8 @@ struct State {
     on_its_way: Option<Arc<SentBatch>>,
     /// Counts the truncations that no flush has to report any more.
     truncations: u64,
-    /// An error that `flush` has not reported yet. No later record may overtake those that failed.
-    error: Option<Error>,
+    /// Until `flush` has reported it, no later record may overtake those that failed.
+    error: FlushError,
 }
 
 impl State {
@@ -579,23 +576,32 @@ impl OpenBatch {
 
     /// Lets the next flush return an error. If no flush follows, closing the broker returns it.
     fn note_error(&self, state: &mut State, error: &Error) {
-        if state.error.is_none() {
+        if state.error.unreported.is_none() {
             self.log.note_unflushed(error);
-            state.error = Some(error.clone());
+            state.error.unreported = Some(error.clone());
         }
+    }
+
+    /// As [`FlushError::report`]. After that, closing the broker does not return the error.
+    fn report_error(&self, reports: u64) -> Option<Error> {
+        let mut state = self.state.lock();
+        if state.error.unreported.is_some() {
+            self.log.forget_unflushed();
+        }
+        state.error.report(reports)
     }
 
     /// Lets the next flush say that records may be lost, if that is so and there is no other error. Returns whether it has done that.
     #[cold]
     fn note_cut(&self, state: &mut State) -> bool {
-        let error = self.log.cut_since(state.truncations).filter(|_| state.error.is_none());
+        let error = self.log.cut_since(state.truncations).filter(|_| state.error.unreported.is_none());
         error.inspect(|error| self.note_error(state, error)).is_some()
     }
 
     /// Whether the partition was closed or deleted, and all errors were reported.
     #[inline]
     fn is_over(&self) -> bool {
-        let is_idle = |state: &State| state.sent.is_none() && state.on_its_way.is_none() && state.error.is_none();
+        let is_idle = |state: &State| state.sent.is_none() && state.on_its_way.is_none() && state.error.unreported.is_none();
         if !self.log.is_closed() {
             return false;
         }
@@ -613,7 +619,8 @@ impl OpenBatch {
         let (mut state, timer) = (self.state.try_lock()?, self.options.broker.timer());
         let has_room = state.batch.framed_len() + record.framed_len_max() < batch_bytes.min(self.log.batch_bytes_max());
         // The first record has put the batch on a schedule.
-        let sent = state.sent.as_ref().filter(|_| has_room && state.error.is_none() && !self.log.has_failed())?.clone();
+        let sent =
+            state.sent.as_ref().filter(|_| has_room && state.error.unreported.is_none() && !self.log.has_failed())?.clone();
         let number = state.batch.len() as u32;
         state.batch.push_at(record, timer.clock.timestamp());
         Some(Receipt::pending(sent, number))
@@ -633,7 +640,7 @@ impl OpenBatch {
         let mut blocked_since = None;
         let mut state = loop {
             let mut state = self.state.lock();
-            if let Some(error) = &state.error {
+            if let Some(error) = &state.error.unreported {
                 let message = format!("an earlier record failed, and `flush` has to report it first: {error}");
                 return Err(Error::new(error.kind(), message));
             }
@@ -699,13 +706,13 @@ impl OpenBatch {
         }
     }
 
-    /// The same for a flush. Returns what was not settled before: the last batch without a result, and the error that was not reported.
-    fn append_last(&self) -> (Option<Arc<SentBatch>>, Option<Error>) {
+    /// The same for a flush. Returns how things were before: the last batch without a result, and the count of reported errors.
+    fn append_last(&self) -> (Option<Arc<SentBatch>>, u64) {
         let state = self.state.lock();
-        let unsettled = (state.sent.clone().or_else(|| state.on_its_way.clone()), state.error.clone());
+        let before = (state.sent.clone().or_else(|| state.on_its_way.clone()), state.error.reports);
         drop(state);
         self.append();
-        unsettled
+        before
     }
 
     /// Returns `false` if the append would have to wait for the disk.

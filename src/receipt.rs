@@ -114,8 +114,27 @@ pub(crate) struct Appended {
     pub(crate) truncations: u64,
 }
 
-/// The first error that nobody may have seen. A [`Flushing`] returns it.
-pub(crate) type FirstError = Arc<Mutex<Option<Error>>>;
+/// The first error that nobody may have seen. The next flush that ends reports it, and so do all others that have begun by then.
+#[derive(Default)]
+pub(crate) struct FlushError {
+    pub(crate) unreported: Option<Error>,
+    last_reported: Option<Error>,
+    /// How many errors were reported. A flush notes this when it begins.
+    pub(crate) reports: u64,
+}
+
+impl FlushError {
+    /// The error for a flush that ends now, and has begun after so many `reports`.
+    pub(crate) fn report(&mut self, reports: u64) -> Option<Error> {
+        if self.unreported.is_some() {
+            (self.last_reported, self.reports) = (self.unreported.take(), self.reports + 1);
+        }
+        self.last_reported.clone().filter(|_| self.reports > reports)
+    }
+}
+
+/// The [`FlushError`] of a partition, which its receipts share.
+pub(crate) type FirstError = Arc<Mutex<FlushError>>;
 
 /// Work that has failed at once. If the receipt is dropped, the error is noted in `first_error`.
 pub(crate) struct Refused {
@@ -134,7 +153,7 @@ impl<T> Pending<T> for Refused {
 impl Drop for Refused {
     fn drop(&mut self) {
         if !*self.is_seen.get_mut() {
-            self.first_error.lock().get_or_insert(self.error.clone());
+            self.first_error.lock().unreported.get_or_insert(self.error.clone());
         }
     }
 }
@@ -143,8 +162,8 @@ impl Drop for Refused {
 struct Flushing {
     own: Receipt<()>,
     first_error: FirstError,
-    /// That error when the flush began. An earlier flush may take it meanwhile.
-    known_error: Option<Error>,
+    /// See [`FlushError::report`].
+    reports: u64,
     /// No later flush returns the same error. This one gives the same answer each time that it is asked.
     result: OnceLock<Result<()>>,
 }
@@ -154,7 +173,7 @@ impl Pending<()> for Flushing {
         if self.result.get().is_none()
             && let Some(own) = self.own.finish(waker).transpose()
         {
-            self.result.get_or_init(|| self.first_error.lock().take().or_else(|| self.known_error.clone()).map_or(own, Err));
+            self.result.get_or_init(|| self.first_error.lock().report(self.reports).map_or(own, Err));
         }
         self.result.get().cloned().transpose()
     }
@@ -163,8 +182,8 @@ impl Pending<()> for Flushing {
 impl Receipt<()> {
     /// The receipt of a flush that is done with this one.
     pub(crate) fn into_flush(self, first_error: FirstError) -> Self {
-        let known_error = first_error.lock().clone();
-        Self::pending(Arc::new(Flushing { own: self, first_error, known_error, result: OnceLock::new() }), 0)
+        let reports = first_error.lock().reports;
+        Self::pending(Arc::new(Flushing { own: self, first_error, reports, result: OnceLock::new() }), 0)
     }
 }
 

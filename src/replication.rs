@@ -118,7 +118,7 @@ impl Waiting {
 
 impl Done for Waiting {
     fn failed(&self, error: &Error) {
-        self.first_error.lock().get_or_insert(error.clone());
+        self.first_error.lock().unreported.get_or_insert(error.clone());
     }
 
     fn done(&self, result: Result<Range<u64>>) {

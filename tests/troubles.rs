@@ -646,3 +646,16 @@ fn a_lookup_by_time_fails_only_if_the_record_may_be_in_a_missing_file() -> Resul
     }
     Ok(())
 }
+
+/// In a cluster, this is the usual order: an append fails long after the call.
+#[test]
+fn all_flushes_that_have_begun_return_a_later_error() -> Result<()> {
+    let log = Partition::options().open_in(SimDisk::new(1).root())?;
+    let refused = log.append([Record::new(&vec![0; 2 << 20])]);
+    let flushes = [log.flush(), log.flush()];
+    drop(refused);
+    for flush in flushes {
+        assert_eq!(flush.wait().unwrap_err().kind(), ErrorKind::TooLarge);
+    }
+    log.flush().wait()
+}

@@ -711,8 +711,13 @@ impl Partition {
             lock.release();
         }
         // In a cluster, somebody may have seen it.
-        let first_error =
-            inner.first_error.lock().take().or_else(|| inner.unflushed.lock().1.take()).filter(|_| !self.is_replicated());
+        let first_error = inner
+            .first_error
+            .lock()
+            .unreported
+            .take()
+            .or_else(|| inner.unflushed.lock().1.take())
+            .filter(|_| !self.is_replicated());
         result.and(first_error.map_or(Ok(()), Err))
     }
 

@@ -9,7 +9,7 @@ impl OpenBatch {
     pub(super) fn hand_over(&self, mut state: MutexGuard<'_, State>) {
         let Some(sent) = state.sent.clone() else { return };
         // If the batch before this one has failed on its way, it must not be overtaken.
-        let earlier = state.error.clone().map_or(Ok(()), Err);
+        let earlier = state.error.unreported.clone().map_or(Ok(()), Err);
         match earlier.and_then(|()| self.log.begin_append(&mut state.batch, None, sent.clone())) {
             Ok(()) => {
                 state.clear();
