@@ -23,9 +23,9 @@ pub enum Retention {
     Forever,
     /// A segment is deleted when its last record is older than this.
     ///
-    /// The time while the log is closed counts as well, but for each restart at most a quarter of this age, or of the time for which
-    /// tombstones stay if that is shorter. So a clock that is set does not make fresh records old. While the computer sleeps, records do not
-    /// become older.
+    /// The time while the log is closed counts as well, up to a limit for each restart. The limit is a quarter of this age, or of the time
+    /// for which tombstones stay if that is shorter, and at least a second. So a clock that is set does not make fresh records old. While
+    /// the computer sleeps, records do not become older.
     #[doc(alias = "retention.ms")]
     Age(Duration),
     /// A segment is deleted if the partition keeps this many bytes without it.
