@@ -307,6 +307,14 @@ impl Reader {
         let inner = &*self.inner;
         inner.check_open()?;
         let mut end = self.visible_end()?;
+        // A writer refuses to open a damaged log. For a process that only reads, records may be missing at its end.
+        let known_end = if self.level == Durability::Durable { &inner.durable } else { &inner.end };
+        if inner.shared.lock.is_none()
+            && self.position >= known_end.get()
+            && let Some(damage) = inner.upkeep.lock().damage.clone()
+        {
+            return Err(damage);
+        }
         // No truncation runs meanwhile.
         let cuts = inner.cuts.read();
         if self.level == Durability::Durable {

@@ -320,6 +320,23 @@ fn damage() {
 }
 
 #[test]
+fn a_reader_does_not_end_silently_without_the_state() {
+    for count in [1, 20] {
+        let (_dir, data) = with_topic("orders --segment-bytes-max 4KiB");
+        feed(&data, "produce orders --batch 1", format!("{}\n", "x".repeat(500)).repeat(count)).ok();
+        let directory = data.join("orders/0");
+        fs::remove_file(directory.join("state")).unwrap();
+        // As after a kill, the last segment has no footer.
+        let last = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).max().unwrap();
+        let last = File::options().write(true).open(last).unwrap();
+        last.set_len(last.metadata().unwrap().len() - 1).unwrap();
+        refused("damage", run(&data, "consume orders"));
+        let error = Partition::open_read_only(&directory).unwrap().read(0).find_map(Result::err).unwrap();
+        assert!(error.to_string().contains("the file state"), "{error}");
+    }
+}
+
+#[test]
 fn a_closed_pipe_does_not_hide_damage() {
     // Each command has to print more than its buffer holds. `verify` prints the name in each line.
     let name = "n".repeat(249);

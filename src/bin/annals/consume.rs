@@ -288,14 +288,6 @@ impl Consumption<'_> {
             consumer => consumer.map_err(missing(NO_PARTITION))?,
         };
         let log = self.topic.partition(number)?;
-        // A log ends before its damage, and a reader cannot always tell that something is missing there.
-        if log.log_end_offset() == log.log_start_offset()
-            && let Err(error) = log.stats()
-            && error.kind() == ErrorKind::Corrupt
-        {
-            self.failures.add(error);
-            return Ok(());
-        }
         let mut next_offset = consumer.position(partition.clone())?;
         if self.options.group.is_some() {
             // Retention may have deleted records that the group has not read.
