@@ -791,8 +791,8 @@ impl Broker {
     pub fn describe_group(&self, name: &str) -> Result<GroupDescription> {
         check_name(name)?;
         self.loaded_groups()?.describe(name, |partition| {
-            let topic = self.topic(&partition.topic).ok()?;
-            Some((topic.id(), topic.partition_if_copied(partition.partition)))
+            let topic = self.topic(&partition.topic)?;
+            Ok((topic.id(), topic.partition_if_copied(partition.partition)))
         })
     }
 

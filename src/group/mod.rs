@@ -16,13 +16,13 @@ pub use assign::Assignor;
 pub(crate) use elsewhere::Share;
 pub use offsets::CommittedOffset;
 
-use crate::Result;
 use crate::group::members::{FactsOf, Members};
 use crate::group::offsets::OffsetLog;
 use crate::partition::Partition;
 use crate::record::TopicPartition;
 use crate::schedule::{Schedule, Work};
 use crate::topic::check_name;
+use crate::{ErrorKind, Result};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -111,6 +111,8 @@ pub struct GroupPartition {
     /// The partition.
     pub partition: TopicPartition,
     /// The offset that the group has committed.
+    ///
+    /// `None` if there is none, or if the settings of the topic cannot be read.
     pub committed: Option<CommittedOffset>,
     /// The offset that the next record of the partition gets.
     ///
@@ -224,7 +226,7 @@ impl Groups {
     pub(crate) fn describe(
         &self,
         name: &str,
-        open: impl Fn(&TopicPartition) -> Option<(u128, Result<Partition>)>,
+        open: impl Fn(&TopicPartition) -> Result<(u128, Result<Partition>)>,
     ) -> Result<GroupDescription> {
         let name = Arc::<str>::from(name);
         let live = find(&self.live.lock(), &name);
@@ -246,9 +248,13 @@ impl Groups {
             bail!(NotFound, "there is no group {name}");
         }
         let describe = |(partition, member_id)| {
-            let (topic_id, log) = open(&partition)?;
-            let committed = self.offsets.committed(&name, &partition, topic_id);
-            let log_end_offset = log.ok().map(|log| log.log_end_offset());
+            let (committed, log) = match open(&partition) {
+                Ok((topic_id, log)) => (self.offsets.committed(&name, &partition, topic_id), log.ok()),
+                // The topic was deleted.
+                Err(error) if error.kind() == ErrorKind::NotFound => return None,
+                Err(_) => (None, None),
+            };
+            let log_end_offset = log.map(|log| log.log_end_offset());
             Some(GroupPartition { partition, committed, log_end_offset, member_id })
         };
         let partitions = owners.into_iter().filter_map(describe).collect();

@@ -337,6 +337,21 @@ fn a_reader_does_not_end_silently_without_the_state() {
 }
 
 #[test]
+fn a_group_is_described_with_its_damaged_topics() {
+    for lost in ["orders/topic", "orders/0"] {
+        let (dir, data, _) = with_records();
+        run(&data, "topic create returns").ok();
+        run(&data, "group reset g orders --to latest").ok();
+        run(&data, "group reset g returns --to latest").ok();
+        fs::rename(data.join(lost), dir.join("lost")).unwrap();
+        let described = run(&data, "group describe g");
+        let table = String::from_utf8_lossy(&described.out);
+        assert!(table.contains("orders-0") && table.contains("returns-0"), "{table}");
+        refused("damage", described);
+    }
+}
+
+#[test]
 fn a_closed_pipe_does_not_hide_damage() {
     // Each command has to print more than its buffer holds. `verify` prints the name in each line.
     let name = "n".repeat(249);

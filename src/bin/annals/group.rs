@@ -2,7 +2,7 @@
 
 use super::DataDirectory;
 use super::consume::check_start;
-use super::failure::{NO_GROUP, NO_PARTITION, Outcome, missing};
+use super::failure::{Failure, Failures, NO_GROUP, NO_PARTITION, Outcome, missing};
 use super::output::{Output, print_table};
 use super::values::{parse_start, partition_number};
 use annals::{StartAt, TopicPartition};
@@ -62,12 +62,19 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
         Command::Describe { group } => {
             let mut table = "partition\tcommitted\tlog end\tlag\n".to_owned();
             let shown = |count: Option<u64>| count.map_or_else(|| "-".to_owned(), |count| count.to_string());
-            for partition in data.read()?.describe_group(group).map_err(missing(NO_GROUP))?.partitions {
+            let (broker, mut failures) = (data.read()?, Failures::default());
+            for partition in broker.describe_group(group).map_err(missing(NO_GROUP))?.partitions {
+                let id = &partition.partition;
+                if partition.log_end_offset.is_none()
+                    && let Err(error) = broker.topic(&id.topic).and_then(|topic| topic.partition(id.partition))
+                {
+                    failures.add(error);
+                }
                 let committed = partition.committed.as_ref().map(|committed| committed.offset);
                 let numbers = [committed, partition.log_end_offset, partition.lag()].map(shown);
                 table += &format!("{}\t{}\n", partition.partition, numbers.join("\t"));
             }
-            print_table(out, &table)?;
+            failures.outcome().and(print_table(out, &table).map_err(Failure::from))?;
         }
         Command::Reset { group, topic, to, partition } => {
             let broker = data.open()?;
