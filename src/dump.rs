@@ -135,7 +135,7 @@ fn dump_segment(file: Arc<dyn File>, name: Name, detail: Detail, show: &mut dyn 
         }
         let found_at = frame.map_or(end, |_| frames.batch_position());
         if found_at > position {
-            show(no_batch(&segment, position..found_at, is_sealed || frame.is_some())?);
+            show(no_batch(&segment, position..found_at, is_sealed || name.is_complete() || frame.is_some())?);
         }
         let Some(frame) = frame else { break };
         show(part(found_at, batch_text(frame, frames.batch())));
@@ -154,7 +154,7 @@ fn dump_segment(file: Arc<dyn File>, name: Name, detail: Detail, show: &mut dyn 
     Ok(())
 }
 
-/// Bytes without a good batch. They are damaged if batches were behind them.
+/// Bytes without a good batch. They are damaged if batches were behind them, or if the segment is sealed or complete.
 fn no_batch(segment: &Segment, range: Range<u32>, is_damage: bool) -> Result<Part> {
     let bytes = range.len();
     if is_damage {

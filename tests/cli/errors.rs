@@ -352,6 +352,25 @@ fn a_group_is_described_with_its_damaged_topics() {
 }
 
 #[test]
+fn a_complete_segment_has_no_free_space() {
+    let (_dir, data) = with_topic("orders --segment-bytes-max 4KiB");
+    feed(&data, "produce orders --batch 1", format!("{}\n", "x".repeat(500)).repeat(20)).ok();
+    let segment = data.join("orders/0/00000000000000000000.log");
+    let dump = || Run::from(tool("dump").arg(&segment).output().unwrap());
+    let positions: Vec<usize> = dump().ok().lines().map(|line| line.split(' ').next().unwrap().parse().unwrap()).collect();
+    let [.., last_batch, index] = positions[..] else { panic!("{positions:?}") };
+    let mut bytes = fs::read(&segment).unwrap();
+    // On a full disk, a segment gets no index.
+    fs::write(&segment, &bytes[..index]).unwrap();
+    dump().ok();
+    for from in [last_batch + 100, last_batch] {
+        bytes[from..].fill(0);
+        fs::write(&segment, &bytes).unwrap();
+        refused("damage", dump());
+    }
+}
+
+#[test]
 fn a_closed_pipe_does_not_hide_damage() {
     // Each command has to print more than its buffer holds. `verify` prints the name in each line.
     let name = "n".repeat(249);
