@@ -371,6 +371,14 @@ fn a_complete_segment_has_no_free_space() {
 }
 
 #[test]
+fn the_first_and_the_last_time_are_no_errors() {
+    let (_dir, data, _) = with_records();
+    for (time, count) in [("0000-01-01T00:00:00Z", 100), ("9999-12-31T23:59:59Z", 0), ("9999-12-31T23:59:59.999-12:00", 0)] {
+        assert_eq!(run(&data, &format!("consume orders --from {time}")).ok().lines().count(), count);
+    }
+}
+
+#[test]
 fn a_closed_pipe_does_not_hide_damage() {
     // Each command has to print more than its buffer holds. `verify` prints the name in each line.
     let name = "n".repeat(249);

@@ -2,6 +2,7 @@
 
 use annals::{Durability, StartAt, Timestamp};
 use clap::ValueEnum;
+use jiff::fmt::temporal::Pieces;
 use jiff::{Span, SpanRelativeTo};
 use std::time::Duration;
 
@@ -68,10 +69,16 @@ pub fn parse_start(text: &str) -> Result<StartAt, String> {
         let offset = text.parse().ok().filter(|offset| *offset <= i64::MAX as u64);
         return offset.map(StartAt::Offset).ok_or_else(|| format!("the largest offset is {}", i64::MAX));
     }
-    match text.parse::<jiff::Timestamp>() {
-        Ok(time) => Ok(StartAt::Time(Timestamp::from_millis(time.as_millisecond()))),
-        Err(_) => Err("expected earliest, latest, an offset, or a time as in 2026-01-31T08:00:00Z".to_owned()),
-    }
+    let time = parse_time(text).ok_or("expected earliest, latest, an offset, or a time as in 2026-01-31T08:00:00Z")?;
+    Ok(StartAt::Time(time))
+}
+
+/// Reads a time in RFC 3339. A `jiff::Timestamp` cannot hold the last day of the year 9999.
+fn parse_time(text: &str) -> Option<Timestamp> {
+    let pieces = Pieces::parse(text).ok()?;
+    let epoch = pieces.to_numeric_offset()?.to_datetime(jiff::Timestamp::UNIX_EPOCH);
+    let millis = pieces.date().to_datetime(pieces.time()?).duration_since(epoch).as_millis();
+    millis.try_into().ok().map(Timestamp::from_millis)
 }
 
 /// A number of bytes in the largest unit in which it is at least 1.
