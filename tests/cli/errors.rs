@@ -70,6 +70,8 @@ fn usage() {
         "verify --partition 1",
         "repair orders",
         "bench --records 0",
+        "bench --records 1 --record-bytes 64MiB",
+        "bench --records 65000 --batch 65000 --record-bytes 1030",
     ] {
         refused("wrong-usage", run(&data, args));
     }

@@ -15,6 +15,9 @@ use std::time::{Duration, Instant};
 const IN_FLIGHT_MAX: usize = 64;
 /// The largest batch that a topic can take.
 const BATCH_BYTES_MAX: u32 = 64 << 20;
+/// Upper limits for the bytes that the format adds to each record, and to each batch.
+const RECORD_OVERHEAD_MAX: u64 = 32;
+const BATCH_OVERHEAD_MAX: u64 = 128;
 /// How many single appends are timed.
 const SINGLE_MAX: u64 = 1_000;
 
@@ -49,8 +52,9 @@ impl Drop for Scratch {
 }
 
 pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome {
-    if u64::from(options.record_bytes) * options.batch.min(options.records) > BATCH_BYTES_MAX.into() {
-        let message = "a batch has at most 64 MiB: make --record-bytes or --batch smaller";
+    let record_len = u64::from(options.record_bytes) + RECORD_OVERHEAD_MAX;
+    if record_len * options.batch.min(options.records) + BATCH_OVERHEAD_MAX > BATCH_BYTES_MAX.into() {
+        let message = "a batch has at most 64 MiB, including some bytes of overhead for each record: make --record-bytes or --batch smaller";
         <super::Arguments as clap::CommandFactory>::command().error(clap::error::ErrorKind::ValueValidation, message).exit();
     }
     // No topic can have this name.
