@@ -63,6 +63,7 @@ fn topics_groups_and_records_are_shown() {
     let last = json(address, "/records?topic=orders&count=3");
     let offsets: Vec<_> = last.as_array().unwrap().iter().map(|record| record["offset"].as_u64().unwrap()).collect();
     assert_eq!(offsets, [97, 98, 99, 0]);
+    assert_eq!(json(address, "/records?topic=orders&count=0"), serde_json::json!([]));
     let some = json(address, "/records?topic=orders&partition=0&from=42&count=2");
     assert_eq!((some.as_array().unwrap().len(), &some[0]["value"]), (2, &"42".into()));
     assert_eq!(some[0]["headers"], serde_json::json!([["shop", "Ulm"]]));

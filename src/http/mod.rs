@@ -163,7 +163,7 @@ fn records(broker: &Broker, query: &BTreeMap<String, String>) -> Result<Value> {
         bail!(NotFound, "topic {name} has no partition {wanted}");
     }
     let mut found = Vec::new();
-    let count = if wanted.is_some() { count } else { count.min(SHOWN_RECORDS_MAX / u64::from(topic.partition_count())).max(1) };
+    let count = if wanted.is_some() { count } else { count.min((SHOWN_RECORDS_MAX / u64::from(topic.partition_count())).max(1)) };
     for number in 0..topic.partition_count() {
         if wanted.is_some_and(|wanted| wanted != u64::from(number)) {
             continue;
