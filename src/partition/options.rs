@@ -316,11 +316,15 @@ impl PartitionOptions {
     /// # Errors
     /// As for [`Partition::open`].
     pub fn open(self, path: impl AsRef<Path>) -> Result<Partition> {
-        let directory = RealDirectory::create(&path)?.write_mode(self.shared.write_mode);
-        if std::fs::read(path.as_ref().join("../topic")).is_ok_and(|text| text.starts_with(b"annals topic")) {
+        self.settings.check()?;
+        let path = path.as_ref();
+        // `..` also finds the parent behind a link, but only if the directory exists.
+        let topic = if path.exists() { path.join("../topic") } else { path.with_file_name("topic") };
+        if std::fs::read(topic).is_ok_and(|text| text.starts_with(b"annals topic")) {
             // Its broker has locked another directory, so the lock of this one says nothing.
-            bail!(InvalidInput, "{} is a partition of a topic: open it with `Broker::open`", directory.path().display());
+            bail!(InvalidInput, "{} is a partition of a topic: open it with `Broker::open`", path.display());
         }
+        let directory = RealDirectory::create(path)?.write_mode(self.shared.write_mode);
         self.open_in(Arc::new(directory))
     }
 

@@ -131,6 +131,15 @@ fn an_empty_directory_does_not_become_a_data_directory() {
 }
 
 #[test]
+fn a_refused_partition_leaves_no_directory() {
+    let (dir, data) = with_topic("orders");
+    let (log, in_topic) = (dir.join("log"), data.join("orders/1"));
+    Partition::options().segment_bytes_max(1).open(&log).unwrap_err();
+    Partition::open(&in_topic).unwrap_err();
+    assert_eq!([log.exists(), in_topic.exists()], [false; 2]);
+}
+
+#[test]
 fn a_topic_is_deleted_while_it_is_followed() {
     for args in ["consume orders --follow", "consume orders --follow --partition 1"] {
         let (_dir, data) = with_topic("orders --partitions 3");
