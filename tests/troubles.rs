@@ -3,7 +3,7 @@
 #[path = "support/mod.rs"]
 mod support;
 
-use annals::disk::{Directory, RealDirectory, SimDisk};
+use annals::disk::{Directory, Fault, Operation, RealDirectory, SimDisk};
 use annals::{
     Broker, BrokerOptions, Clock, Consumer, Durability, ErrorKind, Maintenance, Partition, Producer, Receipt, Record, Result,
     Retention, StartAt, Timestamp, Topic, TopicOptions,
@@ -658,4 +658,30 @@ fn all_flushes_that_have_begun_return_a_later_error() -> Result<()> {
         assert_eq!(flush.wait().unwrap_err().kind(), ErrorKind::TooLarge);
     }
     log.flush().wait()
+}
+
+/// Appends a batch for each letter, and does not sync. With a `len` of 900, four of them fill a small file.
+fn write_letters(log: &Partition, letters: &str, len: usize) -> Result<()> {
+    letters
+        .bytes()
+        .try_for_each(|letter| log.append_with(Durability::Written, [Record::new(&vec![letter; len])]).wait().map(drop))
+}
+
+fn letters(log: &Partition) -> Result<String> {
+    let records = log.read(0).collect::<Result<Vec<_>>>()?;
+    Ok(records.iter().flatten().map(|record| char::from(record.value()[0])).collect())
+}
+
+#[test]
+fn a_file_that_cannot_be_read_is_not_old_because_an_empty_one_follows() -> Result<()> {
+    let (disk, clock) = (SimDisk::new(1), Clock::manual(Timestamp::from_millis(1_800_000_000_000)));
+    let log = small_files().clock(clock.clone()).retention(Retention::Age(DAY)).open_in(disk.root())?;
+    clock.advance(2 * DAY);
+    write_letters(&log, "abcde", 900)?;
+    log.maintain()?;
+    log.truncate(4)?;
+    (0..2).for_each(|count| disk.inject(Fault::new(Operation::Read).after(count)));
+    log.maintain()?;
+    assert_eq!(letters(&log)?, "abcd");
+    Ok(())
 }

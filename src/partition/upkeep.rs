@@ -415,7 +415,11 @@ impl Inner {
 
     /// What is known of the first segment that begins at one of these offsets. A damaged one is not younger than the next good one.
     fn facts_from(&self, bases: &[u64]) -> Option<SegmentFacts> {
-        bases.iter().find_map(|base_offset| self.facts(*base_offset).ok())
+        let end = self.end.get();
+        let (base_offset, facts) = bases.iter().find_map(|base_offset| Some((*base_offset, self.facts(*base_offset).ok()?)))?;
+        // A segment without batches says nothing of the age of those before it.
+        let is_known = base_offset == bases[0] || base_offset < end;
+        Some(SegmentFacts { last_append: if is_known { facts.last_append } else { u32::MAX }, ..facts })
     }
 
     /// How many of the segments that begin at these offsets `retention` does not keep.
