@@ -454,16 +454,30 @@ impl Segment {
     /// Brings all batches to the disk. The first sync also renames the file to `tail-`. One thread at a time may call this: if two threads
     /// sync a file at once, the system reports a failure to one of them.
     pub(crate) fn sync(&self, directory: &dyn Directory) -> Result<()> {
-        let found_end = self.found_end.load(Ordering::Acquire);
-        for position in (self.synced()..found_end).step_by(READ_LEN) {
-            let mut bytes = vec![0; READ_LEN.min((found_end - position) as usize)];
-            self.file.read_at(&mut bytes, position.into())?;
-            self.file.write_at(&bytes, position.into())?;
-        }
+        self.write_again(self.synced()..self.found_end.load(Ordering::Acquire))?;
         self.file.sync()?;
         self.found_end.store(0, Ordering::Release);
         if let Name::New(sequence) = self.name() {
             self.rename(directory, Name::Tail(sequence))?;
+        }
+        Ok(())
+    }
+
+    /// Writes the batches once more that were `found` after a crash, so that the next sync includes them.
+    fn write_again(&self, found: Range<u32>) -> Result<()> {
+        if found.is_empty() {
+            return Ok(());
+        }
+        for position in found.clone().step_by(READ_LEN) {
+            let mut bytes = vec![0; READ_LEN.min((found.end - position) as usize)];
+            self.file.read_at(&mut bytes, position.into())?;
+            self.file.write_at(&bytes, position.into())?;
+        }
+        // Until now, the system could drop pages whose sync had failed.
+        let mut frames = Frames::new(found.start.max(HEADER_LEN));
+        while frames.next(self, found.end)?.is_some() {}
+        if frames.position < found.end || !Self::open_damaged(self.file.clone(), self.name())?.0.has_header {
+            bail!(Io, "{}: the system has lost bytes near position {} before they were synced", self.name(), frames.position);
         }
         Ok(())
     }

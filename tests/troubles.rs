@@ -685,3 +685,27 @@ fn a_file_that_cannot_be_read_is_not_old_because_an_empty_one_follows() -> Resul
     assert_eq!(letters(&log)?, "abcd");
     Ok(())
 }
+
+/// After a failed sync, the system calls pages clean that are not on the disk. It may drop them at any time, also after recovery.
+#[test]
+fn no_record_is_acknowledged_behind_pages_that_the_system_has_dropped() -> Result<()> {
+    for seed in 0..20 {
+        let disk = SimDisk::new(seed);
+        let log = small_files().open_in(disk.root())?;
+        write_letters(&log, "a", 900).and_then(|()| log.flush().wait())?;
+        write_letters(&log, "b", 900)?;
+        disk.inject(Fault::new(Operation::Sync));
+        log.flush().wait().unwrap_err();
+        log.reopen()?;
+        let mut on_disk = vec![0; 4096];
+        let len = disk.after_power_cut().root().open("tail-1")?.read_at(&mut on_disk, 0)?;
+        disk.root().open("tail-1")?.write_at(&on_disk[..len], 0)?;
+        if log.append([Record::new("c")]).wait().is_err() {
+            log.reopen()?;
+            log.append([Record::new("c")]).wait()?;
+        }
+        let found = letters(&small_files().open_in(disk.after_power_cut().root())?)?;
+        assert!(found == "ac" || found == "abc", "seed {seed}: {found}");
+    }
+    Ok(())
+}
