@@ -709,3 +709,38 @@ fn no_record_is_acknowledged_behind_pages_that_the_system_has_dropped() -> Resul
     }
     Ok(())
 }
+
+/// Recovery is killed before it has synced a removal. New batches then end exactly where removed ones begin, and the power fails again.
+// SEMANTICS 22
+#[test]
+fn records_that_a_killed_recovery_has_removed_stay_away() -> Result<()> {
+    // The end of a file is removed, or a whole file as well.
+    for (removed, new, len, is_synced) in [("xxx", "b", 144, false), ("xxxxx", "bcd", 900, true)] {
+        for seed in 0..300 {
+            let disk = SimDisk::new(seed);
+            let log = small_files().open_in(disk.root())?;
+            write_letters(&log, "a", len).and_then(|()| log.flush().wait())?;
+            write_letters(&log, removed, len)?;
+            let cut = disk.after_power_cut();
+            for stop_after in 0..8 {
+                let killed = cut.after_kill();
+                killed.stop_after(stop_after);
+                drop(small_files().open_in(killed.root()));
+                let disk = killed.after_kill();
+                let log = small_files().open_in(disk.root())?;
+                if log.log_end_offset() > 1 {
+                    break;
+                }
+                write_letters(&log, new, len)?;
+                if is_synced {
+                    log.flush().wait()?;
+                }
+                for _ in 0..size(1, 8, 8) {
+                    let found = letters(&small_files().open_in(disk.after_power_cut().root())?)?;
+                    assert!(!found.contains('x'), "seed {seed}, killed after {stop_after}: {found}");
+                }
+            }
+        }
+    }
+    Ok(())
+}
