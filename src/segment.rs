@@ -319,11 +319,11 @@ impl Segment {
         Ok(Frame::get(&first, self, HEADER_LEN).filter(|_| self.end() > HEADER_LEN).map(|frame| frame.time))
     }
 
-    /// Whether this is the segment `name`, which another process may have renamed.
-    pub(crate) fn follow(&self, name: Name) -> bool {
-        let is_same = matches!(name, Name::New(sequence) | Name::Tail(sequence) if sequence == self.sequence);
+    /// Whether `opened` is the same file, which another process may have renamed. A new file can have the name of one that was removed.
+    pub(crate) fn follow(&self, opened: &Self) -> bool {
+        let is_same = (self.salt, self.base_offset) == (opened.salt, opened.base_offset) && !opened.name().is_complete();
         if is_same {
-            *self.name.lock() = name;
+            *self.name.lock() = opened.name();
         }
         is_same
     }

@@ -744,3 +744,20 @@ fn records_that_a_killed_recovery_has_removed_stay_away() -> Result<()> {
     }
     Ok(())
 }
+
+// SEMANTICS 9
+#[test]
+fn another_process_does_not_take_a_removed_file_for_the_next_one_of_its_name() -> Result<()> {
+    let path = TempDir::new();
+    let log = small_files().open(&path)?;
+    write_letters(&log, "a", 900).and_then(|()| log.flush().wait())?;
+    write_letters(&log, "xxxxx", 900)?;
+    let beside = small_files().open_read_only(&path)?;
+    drop(log);
+    // A failed sync loses a sector.
+    RealDirectory::open(&path)?.open("tail-1")?.write_at(&[0; 512], 1536)?;
+    let log = small_files().open(&path)?;
+    write_letters(&log, "bcdef", 900).and_then(|()| log.flush().wait())?;
+    assert_eq!(letters(&beside)?, "abcdef");
+    Ok(())
+}

@@ -878,12 +878,9 @@ impl Inner {
         let known = writer.tails.clone();
         // If this fails, readers open the files again.
         self.close_tails(writer);
-        let log_start = upkeep.state.get().log_start;
-        // A new file can have the name of one whose records were all deleted.
-        let is_known = |segment: &Segment, name| !is_writer && segment.next_offset() > log_start && segment.follow(name);
-        let open = |name: Name| match known.iter().find(|segment| is_known(segment, name)) {
-            Some(segment) => Ok(segment.clone()),
-            None => Segment::open(self.open_file(name)?, name),
+        let open = |name: Name| {
+            let opened = Segment::open(self.open_file(name)?, name)?;
+            Ok(known.iter().find(|segment| !is_writer && segment.follow(&opened)).cloned().unwrap_or(opened))
         };
         let mut plan = Plan::make(&upkeep.state, is_writer, open)?;
         if is_writer {
