@@ -761,3 +761,12 @@ fn another_process_does_not_take_a_removed_file_for_the_next_one_of_its_name() -
     assert_eq!(letters(&beside)?, "abcdef");
     Ok(())
 }
+
+#[test]
+fn a_lookup_by_time_fails_if_the_last_file_is_missing() -> Result<()> {
+    let path = export(&six_files()?)?;
+    fs::remove_file(path.join("tail-6"))?;
+    let found = small_files().open_read_only(&path)?.offset_for_time(Timestamp::from_millis(i64::MAX));
+    assert_eq!(found.unwrap_err().kind(), ErrorKind::Corrupt);
+    Ok(())
+}

@@ -770,12 +770,7 @@ impl Partition {
         let inner = &*self.inner;
         let look = || inner.refresh().and_then(|()| inner.all_facts().into_iter().collect::<Result<Vec<_>>>());
         let facts = self.look_beside_changes(|| inner.look_again(look))?;
-        // Open for reading, a log ends before damage. Its writer cannot open it.
-        if self.is_read_only()
-            && let Some(damage) = inner.upkeep.lock().damage.clone()
-        {
-            return Err(damage);
-        }
+        inner.check_whole()?;
         Ok(PartitionStats {
             log_start_offset: inner.start(),
             durable_offset: inner.durable.get(),

@@ -139,7 +139,7 @@ impl Partition {
             }
             break;
         }
-        Ok(None)
+        self.inner.check_whole().map(|()| None)
     }
 }
 
@@ -307,13 +307,8 @@ impl Reader {
         let inner = &*self.inner;
         inner.check_open()?;
         let mut end = self.visible_end()?;
-        // A writer refuses to open a damaged log. For a process that only reads, records may be missing at its end.
-        let known_end = if self.level == Durability::Durable { &inner.durable } else { &inner.end };
-        if inner.shared.lock.is_none()
-            && self.position >= known_end.get()
-            && let Some(damage) = inner.upkeep.lock().damage.clone()
-        {
-            return Err(damage);
+        if self.position >= if self.level == Durability::Durable { inner.durable.get() } else { inner.end.get() } {
+            inner.check_whole()?;
         }
         // No truncation runs meanwhile.
         let cuts = inner.cuts.read();
@@ -448,6 +443,11 @@ impl Inner {
             // After a failed write, what is stored stays readable.
             _ => Ok(()),
         }
+    }
+
+    /// Fails if records may be missing at the end, because the log is damaged. Such a log can only be opened for reading.
+    pub(super) fn check_whole(&self) -> Result<()> {
+        if self.shared.lock.is_some() { Ok(()) } else { self.upkeep.lock().damage.clone().map_or(Ok(()), Err) }
     }
 
     /// The segment with this offset.
