@@ -19,7 +19,7 @@ use fastrand::Rng;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Once, OnceLock, Weak};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
@@ -563,6 +563,8 @@ struct SentBatch {
     result: OnceLock<Result<Appended>>,
     /// 1 when there is a result.
     has_result: Watermark,
+    /// Hands the batch to the background thread if it has to wait for the disk.
+    schedule: Once,
 }
 
 impl OpenBatch {
@@ -680,7 +682,8 @@ impl OpenBatch {
             state.is_scheduled = true;
             self.options.broker.timer().add(self.options.linger, Arc::downgrade(self));
         }
-        let sent = SentBatch { open: self.clone(), result: OnceLock::new(), has_result: Watermark::default() };
+        let sent =
+            SentBatch { open: self.clone(), result: OnceLock::new(), has_result: Watermark::default(), schedule: Once::new() };
         state.sent.insert(Arc::new(sent)).clone()
     }
 
@@ -689,7 +692,7 @@ impl OpenBatch {
         let Some(sent) = state.sent.clone() else { return };
         if !self.try_append(state) {
             let upkeep = self.options.broker.upkeep();
-            upkeep.add(Duration::ZERO, Arc::downgrade(&sent));
+            sent.schedule.call_once(|| upkeep.add(Duration::ZERO, Arc::downgrade(&sent)));
             if upkeep.is_closed() || upkeep.maintenance == Maintenance::Manual {
                 // There is no thread that would do it.
                 self.append();
@@ -815,6 +818,21 @@ impl Pending<Stored> for SentBatch {
 mod tests {
     use super::*;
     use crate::TopicOptions;
+
+    #[test]
+    fn a_batch_that_waits_for_the_disk_is_scheduled_once() -> Result<()> {
+        let (disk, gate) = (crate::disk::SimDisk::new(1), Arc::new(Mutex::new(())));
+        let broker = Broker::options().unsynced_bytes_max(64 << 10).open_in(disk.root())?;
+        let topic = broker.create_topic("t", TopicOptions::new())?;
+        let producer = broker.producer().block_max(Duration::ZERO).build()?;
+        producer.send(&topic, Record::new("first"))?.wait()?;
+        let (_closed, passed) = (gate.lock(), gate.clone());
+        disk.on_sync(move || drop(passed.lock()));
+        assert!((0..1000).filter(|_| producer.send(&topic, Record::new(&[0; 1000])).is_err()).count() > 100);
+        let sent = producer.inner.partitions.lock().batches().find_map(|open| open.state.lock().sent.clone());
+        assert_eq!(sent.as_ref().map(Arc::weak_count), Some(1));
+        Ok(())
+    }
 
     #[test]
     fn large_records_leave_no_memory_behind() -> Result<()> {
