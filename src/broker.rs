@@ -487,12 +487,12 @@ impl Broker {
     /// # Errors
     /// - `NotFound`: there is no topic of this name.
     /// - `InvalidInput`: no topic can have this name.
-    /// - `Corrupt`, `Unsupported`: its settings cannot be read. Other topics can be used.
+    /// - `Corrupt`, `Unsupported`, `Io`: its settings cannot be read or synced. Other topics can be used.
     /// - `Closed`: the broker was closed.
     pub fn topic(&self, name: &str) -> Result<Topic> {
         refuse_own(name)?;
-        let mut topics = self.lock_topics_for(name)?;
-        self.find_locked(name, &mut topics)?.ok_or_else(|| no_topic(name))
+        let topic = self.find_locked(name, &mut *self.lock_topics_for(name)?)?.ok_or_else(|| no_topic(name))?;
+        topic.sync_names().map(|()| topic)
     }
 
     /// The names of all topics in sorted order, including damaged topics.
@@ -538,7 +538,8 @@ impl Broker {
     ///
     /// # Errors
     /// `InvalidInput` if an option is invalid or there would be fewer partitions, `ReadOnly` if the broker cannot write, `Conflict` if
-    /// another broker changes the topic at the same time. Otherwise as for [`Broker::topic`].
+    /// another broker changes the topic at the same time. Otherwise as for [`Broker::topic`]. After `Io`, the options may have changed:
+    /// [`Topic::options`] says so.
     #[doc(alias = "createPartitions")]
     #[doc(alias = "alterConfigs")]
     pub fn alter_topic(&self, name: &str, change: impl FnOnce(TopicOptions) -> TopicOptions) -> Result<()> {
@@ -548,14 +549,16 @@ impl Broker {
             return self.alter_on_all(&topic, change);
         }
         let add_to_groups = |added| self.loaded_groups()?.offsets.add_partitions(&name.into(), topic.id(), added);
-        let added = topic.alter(change, add_to_groups)?;
+        let count_before = topic.partition_count();
+        let result = topic.alter(change, add_to_groups);
+        let added = count_before..topic.partition_count();
         let members = self.update_groups_silently();
         if !added.is_empty() {
             // Until now, a group could begin without the new partitions. Its members should find these offsets.
             let _ = add_to_groups(added);
         }
         members.into_iter().for_each(Waker::wake);
-        Ok(())
+        result
     }
 
     /// Deletes a topic, its records, and the offsets that groups committed for it.

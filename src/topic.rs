@@ -278,6 +278,7 @@ impl Topic {
         let complete = || {
             (0..options.partitions).try_for_each(|partition| directory.create_directory(&partition.to_string()).map(drop))?;
             write_file(&*directory, &options.to_text(id))?;
+            directory.sync()?;
             parent.rename(&unnamed, name).map_err(|error| match error.kind() {
                 // A topic of this name would have been found.
                 ErrorKind::AlreadyExists => {
@@ -434,11 +435,9 @@ impl Topic {
                 if !has_id(&*inner.directory, inner.id) {
                     bail!(NotFound, "the topic was deleted");
                 }
-            } else if !inner.has_synced_names.load(Ordering::Acquire) {
-                // Another thread may be at work on it, and the next call opens the files again.
-                inner.directory.sync().inspect_err(|_| opened.abandon())?;
-                inner.has_synced_names.store(true, Ordering::Release);
             }
+            // Another thread may be at work on it, and the next call opens the files again.
+            self.sync_names().inspect_err(|_| opened.abandon())?;
             Ok(opened)
         };
         let opened = inner.shared.with_files(open).map_err(|error| match error.kind() {
@@ -452,6 +451,16 @@ impl Topic {
             opened.replicate(replication.clone(), inner.id);
         }
         Ok(slot.insert(opened).clone())
+    }
+
+    /// Makes sure that the settings and the partitions survive a power cut.
+    pub(crate) fn sync_names(&self) -> Result<()> {
+        let Inner { shared, directory, has_synced_names, .. } = &*self.inner;
+        if shared.lock.is_some() && !has_synced_names.load(Ordering::Acquire) {
+            shared.with_files(|| directory.sync())?;
+            has_synced_names.store(true, Ordering::Release);
+        }
+        Ok(())
     }
 
     fn slot(&self, partition: u32) -> Arc<Slot> {
@@ -468,12 +477,12 @@ impl Topic {
     }
 
     /// Changes the settings. They survive a power cut when this returns. `before_growth` is called before partitions are added, and once
-    /// more when the settings are stored. Returns the new partitions.
+    /// more when the settings are stored.
     pub(crate) fn alter(
         &self,
         change: impl FnOnce(TopicOptions) -> TopicOptions,
         before_growth: impl Fn(Range<u32>) -> Result<()>,
-    ) -> Result<Range<u32>> {
+    ) -> Result<()> {
         let inner = &*self.inner;
         let _changing = inner.changing.lock();
         // A new topic may have the name.
@@ -491,12 +500,15 @@ impl Topic {
             before_growth(old..new.partitions)?;
         }
         write_file(&*inner.directory, &new.to_text(inner.id))?;
+        // The new settings count also if this fails, because the next process will find them.
+        let synced = inner.directory.sync();
+        inner.has_synced_names.store(synced.is_ok(), Ordering::Release);
         if new.partitions > old {
             // A group may have begun to read the topic meanwhile.
             let _ = before_growth(old..new.partitions);
         }
         self.set_options(new);
-        Ok(old..new.partitions)
+        synced
     }
 
     /// Changes the settings, and lets the partitions use them.
@@ -581,13 +593,12 @@ fn has_id(directory: &dyn Directory, id: u128) -> bool {
     }
 }
 
-/// Writes the file `topic`, or puts a new one in its place. Also makes the directories of the partitions durable.
+/// Writes the file `topic`, or puts a new one in its place. The caller has to sync the directory.
 fn write_file(directory: &dyn Directory, text: &str) -> Result<()> {
     let file = directory.create(NEW_FILE)?;
     file.write_at(text.as_bytes(), 0)?;
     file.sync()?;
-    directory.rename(NEW_FILE, FILE)?;
-    directory.sync()
+    directory.rename(NEW_FILE, FILE)
 }
 
 /// The name of a topic while it has none: before it is complete, and after it was deleted.

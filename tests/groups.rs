@@ -984,3 +984,30 @@ fn a_record_of_a_deleted_topic_commits_nothing_in_a_new_one() -> annals::Result<
     assert_eq!(world.committed("t", 0), None);
     member.commit_through(&new.first().unwrap()).wait()
 }
+
+#[test]
+fn a_topic_has_the_options_of_its_file_after_a_failed_change() {
+    let world = World::new();
+    let topic = world.topic("t", 1);
+    let mut member = world.member("t").build().unwrap();
+    world.disk.inject(Fault::new(Operation::SyncDirectory).after(1));
+    world.broker.alter_topic("t", |options| options.partitions(2)).unwrap_err();
+    let restarted = World::on(world.disk.after_kill(), world.clock.clone());
+    assert_eq!(restarted.broker.topic("t").unwrap().options(), topic.options());
+    member.poll(NOW).unwrap();
+    assert_eq!(partitions(&member), [0, 1]);
+}
+
+#[test]
+fn no_power_cut_takes_back_options_that_were_seen_after_a_kill() {
+    for stop_after in 0..8 {
+        let world = World::new();
+        world.topic("t", 1);
+        world.disk.stop_after(stop_after);
+        let _ = world.broker.alter_topic("t", |options| options.segment_age_max(DAY));
+        let options = |disk| World::on(disk, world.clock.clone()).broker.topic("t").unwrap().options();
+        let disk = world.disk.after_kill();
+        let seen = options(disk.clone());
+        assert!((0..20).all(|_| options(disk.after_power_cut()) == seen), "killed after {stop_after}");
+    }
+}
