@@ -592,7 +592,11 @@ impl Broker {
     fn remove_topic(&self, name: &str) -> Result<u128> {
         self.check_writable()?;
         let mut topics = self.lock_topics_for(name)?;
-        let topic = self.find_locked(name, &mut topics)?.ok_or_else(|| no_topic(name))?;
+        let Some(topic) = self.find_locked(name, &mut topics)? else {
+            drop(topics);
+            // An earlier deletion may have failed at this sync.
+            return self.inner.directory.sync().and(Err(no_topic(name)));
+        };
         let reservation = self.reserve(name, topics);
         // The members of groups hear of it before they could get errors.
         let members = self.update_groups_silently();
@@ -817,6 +821,9 @@ impl Broker {
         let forget = || groups.offsets.forget(&|other, _, _| other == name);
         let forgotten = groups.group(name)?.with(|members, _| members.check_empty(name).map(|()| forget()))?;
         if forgotten.is_empty() {
+            // An earlier deletion may have failed before it was stored.
+            let unstored = groups.offsets.unstored().into_iter().filter(|(group, _)| **group == *name && !self.is_replicated());
+            self.store_commits(unstored.collect())?.wait()?;
             bail!(NotFound, "there is no group {name}");
         }
         groups.offsets.store(forgotten)?.wait()

@@ -1011,3 +1011,25 @@ fn no_power_cut_takes_back_options_that_were_seen_after_a_kill() {
         assert!((0..20).all(|_| options(disk.after_power_cut()) == seen), "killed after {stop_after}");
     }
 }
+
+#[test]
+fn what_a_second_deletion_does_not_find_stays_away() {
+    let world = World::new();
+    append(&world.topic("t", 1), 0, 3);
+    world.broker.consumer().group("g").assign([("t", 0)]).build().unwrap().commit_offsets([(("t", 0), 3)]).wait().unwrap();
+    world.broker.close().unwrap();
+    let World { disk, clock, broker } = World::on(world.disk, world.clock);
+    let restarts = || (0..20).map(|_| World::on(disk.after_power_cut(), clock.clone()).broker);
+
+    broker.groups().unwrap();
+    disk.inject(Fault::new(Operation::Open).forever().error(ErrorKind::TooManyFiles));
+    broker.delete_group("g").unwrap_err();
+    disk.clear_faults();
+    assert_eq!(broker.delete_group("g").unwrap_err().kind(), ErrorKind::NotFound);
+    let has_group = restarts().any(|broker| !broker.groups().unwrap().is_empty());
+
+    disk.inject(Fault::new(Operation::SyncDirectory));
+    broker.delete_topic("t").unwrap_err();
+    assert_eq!(broker.delete_topic("t").unwrap_err().kind(), ErrorKind::NotFound);
+    assert_eq!((has_group, restarts().any(|broker| broker.topic("t").is_ok())), (false, false));
+}
