@@ -1033,3 +1033,15 @@ fn what_a_second_deletion_does_not_find_stays_away() {
     assert_eq!(broker.delete_topic("t").unwrap_err().kind(), ErrorKind::NotFound);
     assert_eq!((has_group, restarts().any(|broker| broker.topic("t").is_ok())), (false, false));
 }
+
+#[test]
+fn a_member_hears_that_its_start_could_not_be_found() {
+    let world = World::new();
+    append(&world.topic("a", 1), 0, 3);
+    world.topic("b", 1);
+    world.broker.consumer().group("g").assign([("a", 0)]).build().unwrap().commit_offsets([(("a", 0), 0)]).wait().unwrap();
+    let mut member = world.broker.consumer().group("g").subscribe(["a", "b"]).start_at(StartAt::Latest).build().unwrap();
+    world.disk.inject(Fault::new(Operation::List).forever());
+    assert_eq!(member.poll(NOW).unwrap_err().kind(), ErrorKind::Io);
+    assert_eq!(member.poll(NOW).unwrap().len(), 3);
+}

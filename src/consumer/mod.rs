@@ -319,12 +319,15 @@ impl Consumer {
             return Ok(());
         }
         let mut kept = std::mem::take(&mut self.partitions).into_iter().peekable();
-        let mut positions = BTreeMap::new();
+        let (mut positions, mut failure) = (BTreeMap::new(), None);
         for (partition, owner) in owned {
             let assigned = kept.next_if(|kept| kept.partition == partition).unwrap_or_else(|| {
                 let mut new = Assigned::new(partition, Some(owner), &self.sleeper);
-                // If it cannot be opened now, the poll that reads it returns the error.
-                let _ = new.open(&self.options, self.group.as_ref());
+                // If it cannot be opened now, the poll that reads it tries again. But by then, the log may have a later end.
+                let error = new.open(&self.options, self.group.as_ref()).err();
+                if error.is_some() && self.options.start_at != StartAt::Earliest && !new.is_deleted() {
+                    failure = error;
+                }
                 positions.insert(new.partition.clone(), new.position);
                 new
             });
@@ -337,7 +340,7 @@ impl Consumer {
             }
         }
         self.commit_start();
-        Ok(())
+        failure.map_or(Ok(()), Err)
     }
 
     /// Commits where the group begins in a partition. If that is its end, a later member must not begin at a later end, also after a crash. It

@@ -103,6 +103,7 @@ pub enum Rebalance<'a> {
     /// The member gets these partitions. Reading begins at these positions, which can be changed.
     ///
     /// If a partition is not open yet and nothing of it is committed, its position is 0. If that stays, `start_at` decides.
+    /// So keep the default, [`StartAt::Earliest`], if your function sets the positions.
     Assigned(&'a mut BTreeMap<TopicPartition, u64>),
     /// The member gives these partitions up when the call returns.
     ///
