@@ -104,6 +104,11 @@ impl RealDirectory {
                 parent.sync().inspect_err(|_| remove().unwrap_or_default())?;
                 Self::open(path)
             }
+            (Ok(directory), ..) if std::fs::read_dir(path).is_ok_and(|mut names| names.next().is_none()) => {
+                // Whoever has just made it may not have synced its name. This user may have no right to do that.
+                let _ = Self::open(path.join("..")).and_then(|parent| parent.sync());
+                Ok(directory)
+            }
             (result, ..) => result,
         }
     }
