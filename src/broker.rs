@@ -901,6 +901,10 @@ impl Broker {
         self.inner.shared.lock.is_none()
     }
 
+    pub(crate) fn disk_bytes_max(&self) -> u64 {
+        self.inner.shared.limits.disk_bytes_max
+    }
+
     /// For slow work on the disk.
     pub(crate) fn upkeep(&self) -> &Arc<Schedule> {
         &self.inner.shared.schedule

@@ -73,7 +73,7 @@ pub(crate) struct Shared {
     pub(crate) schedule: Arc<Schedule>,
     /// For work that has to be done in time.
     pub(crate) timer: Arc<Schedule>,
-    pub(super) limits: Limits,
+    pub(crate) limits: Limits,
     pub(crate) random: Mutex<Rng>,
     partitions: Mutex<Vec<Weak<Inner>>>,
     /// The segments that are open for appends, and the files `state` that are kept open with them.

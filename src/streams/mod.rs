@@ -68,6 +68,9 @@ use task::{Outputs, States, Target, Tasks};
 const POLL_RECORDS_MAX: usize = 10_000;
 /// The files of the checkpoints are smaller than others, since most of what they hold is soon outdated.
 const CHECKPOINT_SEGMENT_BYTES_MAX: u64 = 16 << 20;
+const CHECKPOINT_SEGMENT_BYTES_MIN: u64 = 4 << 10;
+/// So many of these files for each partition fit into `disk_bytes_max`.
+const CHECKPOINT_SEGMENTS_IN_LIMIT: u64 = 64;
 /// A state can be as large as any batch.
 const CHECKPOINT_BATCH_BYTES_MAX: u32 = 64 << 20;
 
@@ -200,9 +203,10 @@ impl ProcessOptions {
         if inputs.len() > 1 && memory.is_some() {
             return invalid(format!("the process {name} reads several topics, and `replay` works for one"));
         }
+        let segment_bytes = checkpoint_segment_bytes(broker, first.partition_count());
         let options = TopicOptions::new()
             .partitions(first.partition_count())
-            .segment_bytes_max(CHECKPOINT_SEGMENT_BYTES_MAX)
+            .segment_bytes_max(segment_bytes)
             .batch_bytes_max(CHECKPOINT_BATCH_BYTES_MAX);
         let checkpoints = format!("{name}-checkpoints");
         // It keeps its number of partitions, so it is created last.
@@ -219,6 +223,10 @@ impl ProcessOptions {
             ));
         }
         let checkpoints = broker.ensure_topic(&checkpoints, options)?;
+        if checkpoints.options().segment_bytes_max > segment_bytes {
+            // `disk_bytes_max` is lower than in the last run.
+            broker.alter_topic(checkpoints.name(), |options| options.segment_bytes_max(segment_bytes))?;
+        }
         let tasks = Tasks {
             inputs,
             checkpoints,
@@ -246,6 +254,12 @@ impl ProcessOptions {
         tasks.lock().waker = consumer.wakeup();
         Ok(Member { tasks, consumer })
     }
+}
+
+/// The size of a file with checkpoints. Only whole files are deleted, so they have to be much smaller than `disk_bytes_max`.
+fn checkpoint_segment_bytes(broker: &Broker, partition_count: u32) -> u64 {
+    let bytes = broker.disk_bytes_max() / CHECKPOINT_SEGMENTS_IN_LIMIT / u64::from(partition_count);
+    bytes.clamp(CHECKPOINT_SEGMENT_BYTES_MIN, CHECKPOINT_SEGMENT_BYTES_MAX)
 }
 
 /// Gives all partitions with the same number to the same member, and moves as few as possible.

@@ -13,7 +13,7 @@
 //! behind the last checkpoint is cut off: nobody has seen anything of it.
 
 use super::state::State;
-use super::{CHECKPOINT_SEGMENT_BYTES_MAX, OnTime, Steps};
+use super::{OnTime, Steps, checkpoint_segment_bytes};
 use crate::error::unless;
 use crate::partition::Partition;
 use crate::receipt::Appended;
@@ -38,8 +38,8 @@ const BATCH_BYTES: usize = 64 << 10;
 /// All states are written again, and what was before is deleted, when the log has so many records for each state, and so many more.
 const OUTDATED_FACTOR: u64 = 4;
 const OUTDATED_MIN: u64 = 10_000;
-/// Or when it takes so many bytes more than so many times what all states took.
-const OUTDATED_BYTES_MIN: u64 = 64 << 20;
+/// Or when it takes so many files more than so many times what all states took.
+const OUTDATED_SEGMENTS_MIN: u64 = 4;
 
 /// All partitions that belong to a process now.
 pub(super) struct Tasks<S> {
@@ -176,7 +176,7 @@ pub(super) struct Task<S> {
     inputs: BTreeMap<Arc<str>, Input>,
     states: States<S>,
     log: Log,
-    /// A record was handled since the last checkpoint.
+    /// A new checkpoint is needed, usually because a record was handled.
     is_changed: bool,
     /// The last checkpoint has results. The next one will say that they are on the disk.
     has_results: bool,
@@ -250,14 +250,11 @@ impl<S: State> Task<S> {
             outputs.append()?;
         }
         let full_bytes = states.stored_bytes();
-        Ok(Self {
-            inputs: positions.inputs,
-            states,
-            log: Log { to, last, targets: BTreeMap::new(), is_outdated: false, full_bytes },
-            is_changed: false,
-            has_results: !sent.is_empty(),
-            replay: memory,
-        })
+        let segment_bytes = checkpoint_segment_bytes(&outputs.broker, checkpoints.partition_count());
+        let log = Log { to, last, targets: BTreeMap::new(), is_outdated: false, full_bytes, segment_bytes };
+        // The next results may fit only when the old checkpoints are deleted.
+        let is_changed = log.is_too_large(log.to.log.stats()?.disk_bytes);
+        Ok(Self { inputs: positions.inputs, states, log, is_changed, has_results: !sent.is_empty(), replay: memory })
     }
 
     /// Builds the states again from the records that `input` has of the last time before the checkpoint.
@@ -304,14 +301,13 @@ impl<S: State> Task<S> {
         let Self { inputs, states, log, .. } = self;
         // There is none before the first record.
         let time = states.time.unwrap_or_default();
+        // The last results must not count as a part of `full_bytes`.
+        log.to.append()?;
         let stats = log.to.log.stats()?;
         let record_count = stats.log_end_offset - stats.log_start_offset;
         let outdated_count = record_count.saturating_sub(states.stored_count() as u64 * OUTDATED_FACTOR);
         // A few large states take much space long before the records are many.
-        let outdated_bytes = stats.disk_bytes.saturating_sub(log.full_bytes * OUTDATED_FACTOR);
-        // If `disk_bytes_max` is nearly reached, all states are written again as soon as that lets a file be deleted.
-        let outdated_bytes_min = if log.to.log.is_nearly_full() { CHECKPOINT_SEGMENT_BYTES_MAX } else { OUTDATED_BYTES_MIN };
-        log.is_outdated = outdated_count > OUTDATED_MIN || outdated_bytes > outdated_bytes_min;
+        log.is_outdated = outdated_count > OUTDATED_MIN || log.is_too_large(stats.disk_bytes);
         let tombstone = Record::tombstone().timestamp(time);
         states.store(log.is_outdated, |key, value| log.to.push(&Record { key: Some(key), value, ..tombstone }))?;
         let (replays, targets) = (states.memory.is_some(), std::mem::take(&mut log.targets));
@@ -490,6 +486,17 @@ pub(super) struct Log {
     is_outdated: bool,
     /// What the last checkpoint with all states took. 0: this process has written none.
     full_bytes: u64,
+    /// The size up to which a file grows.
+    segment_bytes: u64,
+}
+
+impl Log {
+    /// Whether old checkpoints should be deleted if the log takes so much space.
+    fn is_too_large(&self, disk_bytes: u64) -> bool {
+        // If `disk_bytes_max` is nearly reached, all states are written again as soon as that lets a file be deleted.
+        let segment_count = if self.to.log.is_nearly_full() { 1 } else { OUTDATED_SEGMENTS_MIN };
+        disk_bytes > self.full_bytes * OUTDATED_FACTOR + self.segment_bytes * segment_count
+    }
 }
 
 /// How far a task is.

@@ -452,3 +452,25 @@ fn the_members_get_the_same_partition_of_each_input() {
         assert_eq!(values[round * 5..], [(round + 1).to_string().as_str(); 5]);
     }
 }
+
+#[test]
+fn checkpoints_take_a_small_part_of_the_disk_limit() -> Result<()> {
+    let disk = crate::disk::SimDisk::new(1);
+    // The first run has no limit, and leaves too little space for the next results.
+    for limit in [u64::MAX, 2 << 20] {
+        let broker = BrokerOptions::new().disk_bytes_max(limit).open_in(disk.root())?;
+        let log = |name| broker.ensure_topic(name, TopicOptions::new())?.partition(0);
+        let (input, output) = (log("in")?, log("out")?);
+        let large = |_: &mut (), _: &RecordRef<'_>, output: &mut Output<'_>| output.send("out", &Record::new(&vec![1; 300_000]));
+        let mut process = broker.process("p").from(["in"]).build(large)?;
+        for _ in 0..6 {
+            input.append([Record::new("x")]).wait()?;
+            while process.poll(Duration::ZERO)? > 0 {}
+            output.delete_records(output.log_end_offset())?;
+        }
+        process.close()?;
+        assert!(log("p-checkpoints")?.stats()?.disk_bytes < limit / 10 + 300_000, "only the last result may stay");
+        broker.close()?;
+    }
+    Ok(())
+}
