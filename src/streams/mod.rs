@@ -135,7 +135,7 @@ impl ProcessOptions {
         ///
         /// This is faster for windows of minutes or hours. It works for one input topic, and if the state depends on nothing but these records.
         /// Choose a longer time than the window, by as much as a record can be late. A state can be forgotten when its key had no record for so
-        /// long.
+        /// long. With [`Process::on_time`], the time counts back from the last multiple of its interval.
         ///
         #[doc = setter_example!(topic)]
         /// // The window is a minute long, and a record can be 10 seconds late.

@@ -112,6 +112,7 @@ impl<S: State> Tasks<S> {
             } else {
                 task.states.time_max = Timestamp::from_millis(i64::MAX);
             }
+            task.states.interval_millis = steps.on_time.as_ref().map_or(1, |(interval, _)| *interval);
             task.replay(&self.inputs[0], place.partition, steps)?;
             let input = task.inputs.get_mut(&place.topic).expect("a task knows its inputs");
             while let Some(record) = records.next_if(|record| std::ptr::eq(record.topic_partition(), place)) {
@@ -261,8 +262,9 @@ impl<S: State> Task<S> {
     fn replay(&mut self, input: &Topic, number: u32, steps: &mut Steps<'_, S>) -> Result<()> {
         let Some((memory, time)) = self.replay.take().zip(self.states.time) else { return Ok(()) };
         let (log, Input { first, next: end, .. }) = (input.partition(number)?, self.inputs[input.name()].clone());
+        let oldest = self.states.last_tick(time) - memory;
         self.states.time = None;
-        if let Some(from) = log.offset_for_time(time - memory)?.map(|from| from.max(first)).filter(|from| *from < end) {
+        if let Some(from) = log.offset_for_time(oldest)?.map(|from| from.max(first)).filter(|from| *from < end) {
             for records in log.read(from).until(end) {
                 // What the functions send now was sent before.
                 records?.iter().try_for_each(|record| self.states.handle(&record, steps, Target::Nowhere))?;
@@ -331,6 +333,8 @@ pub(super) struct States<S> {
     last_times: Option<[Timestamp; 2]>,
     /// Other inputs are behind, and have reached this time.
     time_max: Timestamp,
+    /// The interval of `on_time`. Without it, each millisecond is a tick.
+    interval_millis: i64,
     memory: Option<Duration>,
     /// The keys whose states have to be stored.
     changed: Vec<Box<[u8]>>,
@@ -351,7 +355,16 @@ struct Entry<S> {
 impl<S: State> States<S> {
     pub(super) fn new(memory: Option<Duration>) -> Self {
         let time_max = Timestamp::from_millis(i64::MAX);
-        Self { entries: HashMap::new(), time: None, last_times: None, time_max, memory, changed: Vec::new(), left: 0 }
+        Self {
+            entries: HashMap::new(),
+            time: None,
+            last_times: None,
+            time_max,
+            interval_millis: 1,
+            memory,
+            changed: Vec::new(),
+            left: 0,
+        }
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&S> {
@@ -419,6 +432,11 @@ impl<S: State> States<S> {
         }
     }
 
+    /// When `on_time` was last due. Windows that have ended since are not sent yet, so `memory` counts back from here.
+    fn last_tick(&self, time: Timestamp) -> Timestamp {
+        Timestamp::from_millis(time.as_millis().div_euclid(self.interval_millis).saturating_mul(self.interval_millis))
+    }
+
     fn stored_count(&self) -> usize {
         if self.memory.is_none() { self.entries.len() } else { 0 }
     }
@@ -438,7 +456,7 @@ impl<S: State> States<S> {
     fn store(&mut self, is_all: bool, mut store: impl FnMut(&[u8], Option<&[u8]>) -> Result<()>) -> Result<()> {
         if let Some(memory) = self.memory {
             if self.entries.len() > 2 * self.left + OUTDATED_MIN as usize {
-                let limit = self.time.map(|time| time - memory);
+                let limit = self.time.map(|time| self.last_tick(time) - memory);
                 self.entries.retain(|_, entry| Some(entry.time) > limit);
                 self.left = self.entries.len();
             }

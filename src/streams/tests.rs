@@ -474,3 +474,40 @@ fn checkpoints_take_a_small_part_of_the_disk_limit() -> Result<()> {
     }
     Ok(())
 }
+
+/// Appends a record for each key and second, and lets the process handle them.
+fn feed<S: State>(process: &mut Process<'_, S>, input: &Topic, records: &[(&str, i64)]) {
+    let records = records.iter().map(|(key, second)| Record::new("").key(*key).timestamp(at(second * 1000)));
+    input.partition(0).unwrap().append(records).wait().unwrap();
+    while process.poll(Duration::ZERO).unwrap() > 0 {}
+}
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+#[test]
+fn replay_keeps_windows_that_wait_for_their_time() {
+    for restarts in [false, true] {
+        let broker = broker();
+        let (input, output) = (topic(&broker, "in", 1), topic(&broker, "out", 1));
+        let start = || {
+            let options = broker.process("p").from(["in"]).replay(2 * MINUTE);
+            let process = options.build(|all: &mut Windows<u64>, record, _| *all.tumbling(MINUTE, record.timestamp()) += 1);
+            process.unwrap().on_time(5 * MINUTE, |key, all, now, output| {
+                for window in all.complete(now).filter(|_| key == b"k") {
+                    output.send("out", &Record::new(&(millis_of(window.start) / 1000).to_string()));
+                }
+            })
+        };
+        let mut process = start();
+        feed(&mut process, &input, &[("k", 250), ("k", 310), ("k", 5)]);
+        // With so many keys, old states are forgotten.
+        let keys: Vec<_> = (0..10_001).map(|key| key.to_string()).collect();
+        feed(&mut process, &input, &keys.iter().map(|key| (&**key, 590)).collect::<Vec<_>>());
+        if restarts {
+            process.close().unwrap();
+            process = start();
+        }
+        feed(&mut process, &input, &[("k", 600)]);
+        assert_eq!(values(&output), ["240", "0", "300"]);
+    }
+}
