@@ -177,6 +177,7 @@ impl ProcessOptions {
     /// # Errors
     /// - `InvalidInput`: there is no input topic, or there are several and `replay` is set. The input topics have different numbers of
     ///   partitions, or got more of them since the process first ran.
+    /// - `Conflict`: a running process of this name has other input topics, or plain consumers use its group.
     /// - `NotFound`: an input topic does not exist.
     /// - `Unsupported`: the broker belongs to a cluster.
     pub fn build<'f, S, F>(self, step: F) -> Result<Process<'f, S>>
@@ -240,7 +241,8 @@ impl ProcessOptions {
         let shared = tasks.clone();
         let consumer = broker.consumer().group(&**name).subscribe(self.inputs.iter().map(|name| &**name));
         // A member that works keeps its partitions, however long it takes. So no other member sends the same results meanwhile.
-        let consumer = consumer.poll_interval_max(Duration::MAX).assignor(by_number()).poll_records_max(POLL_RECORDS_MAX);
+        let consumer =
+            consumer.poll_interval_max(Duration::MAX).assignor(by_number(&self.inputs)).poll_records_max(POLL_RECORDS_MAX);
         let consumer = consumer.on_rebalance(move |event| {
             let mut tasks = shared.lock();
             if tasks.error.is_none()
@@ -250,7 +252,14 @@ impl ProcessOptions {
                 tasks.waker.wake_by_ref();
             }
         });
-        let consumer = consumer.build()?;
+        let consumer = consumer.build().map_err(|error| match error.kind() {
+            ErrorKind::Conflict => error!(
+                Conflict,
+                "the process {name} cannot read {}: its group has members that read other topics or are plain consumers. Close them first",
+                self.inputs.join(", ")
+            ),
+            _ => error,
+        })?;
         tasks.lock().waker = consumer.wakeup();
         Ok(Member { tasks, consumer })
     }
@@ -263,8 +272,14 @@ fn checkpoint_segment_bytes(broker: &Broker, partition_count: u32) -> u64 {
 }
 
 /// Gives all partitions with the same number to the same member, and moves as few as possible.
-fn by_number() -> Assignor {
-    Assignor::custom("by-number", |members, partitions| {
+///
+/// The inputs are part of the name, so the group refuses a member with other inputs. That member would get a partition of its new input at
+/// once, and write to a checkpoint log that another member still uses.
+fn by_number(inputs: &[String]) -> Assignor {
+    let mut inputs = inputs.to_vec();
+    inputs.sort_unstable();
+    inputs.dedup();
+    Assignor::custom(format!("by-number({})", inputs.join(",")), |members, partitions| {
         let topics = partitions.chunk_by(|one, next| one.topic == next.topic);
         let longest = topics.max_by_key(|topic| topic.len()).unwrap_or_default();
         let owners = Assignor::CooperativeSticky.assign(members, longest).unwrap_or_default();

@@ -511,3 +511,15 @@ fn replay_keeps_windows_that_wait_for_their_time() {
         assert_eq!(values(&output), ["240", "0", "300"]);
     }
 }
+
+#[test]
+fn a_member_with_other_inputs_is_refused() {
+    let broker = broker();
+    let _inputs = ["a", "b"].map(|name| topic(&broker, name, 1));
+    let start = |inputs: &[&str]| broker.process("p").from(inputs.to_vec()).build(echo);
+    let old = start(&["a"]).unwrap();
+    let error = start(&["a", "b"]).unwrap_err();
+    assert!(error.kind() == ErrorKind::Conflict && error.to_string().contains("other topics"), "{error}");
+    old.close().unwrap();
+    let _both = (start(&["a", "b"]).unwrap(), start(&["b", "a"]).unwrap());
+}
