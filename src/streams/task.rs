@@ -134,6 +134,7 @@ impl<S: State> Tasks<S> {
             {
                 let target = Target::Log(&mut task.log, &mut self.outputs);
                 let mut output = Output { target, partition, time: last, error: None };
+                task.states.time_max = last;
                 task.states.reach(last, steps, &mut output);
                 output.error.map_or(Ok(()), Err)?;
             }
@@ -301,7 +302,7 @@ impl<S: State> Task<S> {
     /// Completes the checkpoint. It still has to reach the disk.
     fn store(&mut self) -> Result<()> {
         let Self { inputs, states, log, .. } = self;
-        // There is none before the first record.
+        // There is none before the first record that is not from the future.
         let time = states.time.unwrap_or_default();
         // The last results must not count as a part of `full_bytes`.
         log.to.append()?;
@@ -331,7 +332,9 @@ pub(super) struct States<S> {
     /// The largest timestamp so far, but not above `time_max`. Without `on_time`, the middle one of the last three.
     pub(super) time: Option<Timestamp>,
     last_times: Option<[Timestamp; 2]>,
-    /// Other inputs are behind, and have reached this time.
+    /// The earliest timestamp of the last records, if they were all above `time_max`. Not used with `on_time`.
+    future: Option<Timestamp>,
+    /// Other inputs are behind, and have reached this time. Without `on_time`, the time of the broker's clock.
     time_max: Timestamp,
     /// The interval of `on_time`. Without it, each millisecond is a tick.
     interval_millis: i64,
@@ -359,6 +362,7 @@ impl<S: State> States<S> {
             entries: HashMap::new(),
             time: None,
             last_times: None,
+            future: None,
             time_max,
             interval_millis: 1,
             memory,
@@ -383,7 +387,7 @@ impl<S: State> States<S> {
     pub(super) fn handle(&mut self, record: &RecordRef<'_>, steps: &mut Steps<'_, S>, target: Target<'_>) -> Result<()> {
         let now = record.timestamp();
         let mut output = Output { target, partition: record.partition(), time: now, error: None };
-        self.reach(now.min(self.time_max), steps, &mut output);
+        self.reach(now, steps, &mut output);
         output.time = now;
         // There is just one value without a size, so one state is enough for all keys.
         let key = record.key().filter(|_| size_of::<S>() > 0).unwrap_or_default();
@@ -401,12 +405,20 @@ impl<S: State> States<S> {
     #[inline]
     fn reach(&mut self, now: Timestamp, steps: &mut Steps<'_, S>, output: &mut Output<'_>) {
         let Some(on_time) = &mut steps.on_time else {
+            // A time in the future counts only when the clock has reached it. If it never counted, time would stand still
+            // for a producer whose clock is always ahead.
+            let now = self.future.take().map_or(now, |future| future.min(now));
+            if now > self.time_max {
+                self.future = Some(now);
+                return;
+            }
             // One wrong clock must not decide which states are old.
             let [one, other] = self.last_times.unwrap_or([now; 2]);
             self.last_times = Some([other, now]);
             self.time = Some(now.clamp(one.min(other), one.max(other)));
             return;
         };
+        let now = now.min(self.time_max);
         // This time never goes back.
         if self.time.is_none_or(|time| time < now)
             && let Some(before) = self.time.replace(now)

@@ -523,3 +523,29 @@ fn a_member_with_other_inputs_is_refused() {
     old.close().unwrap();
     let _both = (start(&["a", "b"]).unwrap(), start(&["b", "a"]).unwrap());
 }
+
+/// Returns the seconds of the records that a restart handles again. The clock begins at second 1,000, and each record takes `pause`.
+fn replayed(seconds: &[i64], pause: Duration) -> Vec<i64> {
+    let clock = crate::Clock::manual(at(1_000_000));
+    let broker = BrokerOptions::new().clock(clock.clone()).open_in_memory().unwrap();
+    let (input, options) = (topic(&broker, "in", 1), broker.process("p").from(["in"]).replay(MINUTE));
+    let mut process = options.clone().build(|_: &mut (), _, _| ()).unwrap();
+    for second in seconds {
+        feed(&mut process, &input, &[("k", *second)]);
+        clock.advance(pause);
+    }
+    process.close().unwrap();
+    let mut seen = Vec::new();
+    let note = |_: &mut (), record: &RecordRef<'_>, _: &mut Output<'_>| seen.push(millis_of(record.timestamp()) / 1000);
+    feed(&mut options.build(note).unwrap(), &input, &[("k", 0)]);
+    assert_eq!(seen.pop(), Some(0));
+    seen
+}
+
+#[test]
+fn times_in_the_future_count_when_the_clock_reaches_them() {
+    assert_eq!(replayed(&[100, 500, 501, 9000, 9001], Duration::ZERO), [500, 501, 9000, 9001]);
+    assert_eq!(replayed(&[9000, 9001], Duration::ZERO), [9000, 9001]);
+    let always_ahead: Vec<_> = (0..20).map(|minute| 1001 + 60 * minute).collect();
+    assert!((2..=5).contains(&replayed(&always_ahead, MINUTE).len()));
+}
