@@ -266,9 +266,17 @@ impl<S: State> Task<S> {
         let oldest = self.states.last_tick(time) - memory;
         self.states.time = None;
         if let Some(from) = log.offset_for_time(oldest)?.map(|from| from.max(first)).filter(|from| *from < end) {
+            // `from` may be an old record with a time in the future. The old records behind it are left out, up to the
+            // first recent one. From there on, an old timestamp belongs to a late record, which counts.
+            let (recent, mut has_seen_recent) = (oldest..=time + memory, false);
             for records in log.read(from).until(end) {
-                // What the functions send now was sent before.
-                records?.iter().try_for_each(|record| self.states.handle(&record, steps, Target::Nowhere))?;
+                for record in &records? {
+                    has_seen_recent |= recent.contains(&record.timestamp());
+                    if has_seen_recent || record.timestamp() >= oldest {
+                        // What the functions send now was sent before.
+                        self.states.handle(&record, steps, Target::Nowhere)?;
+                    }
+                }
             }
         }
         self.states.time = Some(time);

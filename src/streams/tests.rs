@@ -549,3 +549,8 @@ fn times_in_the_future_count_when_the_clock_reaches_them() {
     let always_ahead: Vec<_> = (0..20).map(|minute| 1001 + 60 * minute).collect();
     assert!((2..=5).contains(&replayed(&always_ahead, MINUTE).len()));
 }
+
+#[test]
+fn a_replay_leaves_out_old_records_behind_a_future_one_but_no_late_ones() {
+    assert_eq!(replayed(&[9000, 100, 200, 500, 7, 501, 502], Duration::ZERO), [9000, 500, 7, 501, 502]);
+}
