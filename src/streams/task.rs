@@ -240,12 +240,17 @@ impl<S: State> Task<S> {
             bail!(InvalidInput, "{name} was written with another setting of `replay`: keep it, or give the process another name");
         }
         partition.truncate(last.end)?;
-        let mut sent = HashMap::new();
+        let (mut sent, place) = (HashMap::new(), TopicPartition::from((checkpoints, number)));
+        let mut results: HashMap<_, _> = positions.targets.keys().map(|target| (target.clone(), Vec::new())).collect();
+        for records in partition.read(last.start).until(last.end) {
+            for record in &records? {
+                if let Some(offsets) = target_of(&record).and_then(|target| results.get_mut(target)) {
+                    offsets.push(record.offset());
+                }
+            }
+        }
         for (target, from) in &positions.targets {
-            sent.insert(
-                target.clone(),
-                outputs.last_sent(target, *from, &TopicPartition::from((checkpoints, number)), last.end)?,
-            );
+            sent.insert(target.clone(), outputs.last_sent(target, *from, &place, &results[target])?);
         }
         if !sent.is_empty() {
             outputs.send(partition, last.clone(), &sent)?;
@@ -682,8 +687,8 @@ impl Outputs {
         Ok(())
     }
 
-    /// The offset of the last result in `log` that was sent to a partition. Nothing before `from` is looked at.
-    fn last_sent(&mut self, target: &str, from: u64, log: &TopicPartition, log_end: u64) -> Result<Option<u64>> {
+    /// The last of a partition's `results` that was sent. They are sorted offsets in `log`. Nothing before `from` is looked at.
+    fn last_sent(&mut self, target: &str, from: u64, log: &TopicPartition, results: &[u64]) -> Result<Option<u64>> {
         // Without the partition, its records are gone, and so are those that it should have got.
         let Some(to) = unless(ErrorKind::NotFound, self.partition(target))? else { return Ok(Some(u64::MAX)) };
         to.check()?;
@@ -698,9 +703,9 @@ impl Outputs {
             for record in &records? {
                 let source = record.header(SOURCE).and_then(|source| std::str::from_utf8(source).ok());
                 let sent = source.and_then(|source| source.strip_prefix(&own)?.parse().ok());
-                // The largest, because a consumer may have put an earlier result back, to try it again. One behind the end
-                // is from a deleted log of this name.
-                last = sent.filter(|sent| *sent < log_end).max(last);
+                // The largest, because a consumer may have put an earlier result back, to try it again. An offset that is
+                // not in `results` may be copied from another partition, or come from a deleted log of this name.
+                last = sent.filter(|sent| results.binary_search(sent).is_ok()).max(last);
             }
         }
         Ok(last)

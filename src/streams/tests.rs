@@ -554,3 +554,26 @@ fn times_in_the_future_count_when_the_clock_reaches_them() {
 fn a_replay_leaves_out_old_records_behind_a_future_one_but_no_late_ones() {
     assert_eq!(replayed(&[9000, 100, 200, 500, 7, 501, 502], Duration::ZERO), [9000, 500, 7, 501, 502]);
 }
+
+/// A truncation stands for a power cut.
+#[test]
+fn a_result_that_is_copied_to_another_output_hides_none_there() -> Result<()> {
+    let broker = broker();
+    let [input, output, retry] = ["in", "out", "retry"].map(|name| topic(&broker, name, 1));
+    input.partition(0)?.append([Record::new("x")]).wait()?;
+    let start = || {
+        let options = broker.process("p").from(["in"]).checkpoint_every(Duration::ZERO);
+        options.build(|_: &mut (), _, output| ["out", "retry"].iter().for_each(|to| output.send(to, &Record::new(*to))))
+    };
+    assert_eq!(start()?.poll(Duration::ZERO)?, 1);
+    // The two results and their positions stay.
+    broker.topic("p-checkpoints")?.partition(0)?.truncate(3)?;
+    output.partition(0)?.truncate(0)?;
+    let results = retry.partition(0)?.read(0).next().unwrap()?;
+    let headers: Vec<_> = results.first().unwrap().headers().collect();
+    output.partition(0)?.append([Record::new("copy").headers(&headers)]).wait()?;
+    assert_eq!(start()?.poll(Duration::ZERO)?, 0);
+    assert_eq!(values(&output), ["copy", "out"]);
+    assert_eq!(values(&retry), ["retry"]);
+    Ok(())
+}
