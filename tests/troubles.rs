@@ -770,3 +770,13 @@ fn a_lookup_by_time_fails_if_the_last_file_is_missing() -> Result<()> {
     assert_eq!(found.unwrap_err().kind(), ErrorKind::Corrupt);
     Ok(())
 }
+
+#[test]
+fn a_missing_first_file_does_not_stop_readers_at_the_end() -> Result<()> {
+    let path = export(&six_files()?)?;
+    fs::remove_file(path.join("00000000000000000000.log"))?;
+    let log = small_files().open_read_only(&path)?;
+    assert_eq!(log.read(log.log_end_offset() - 1).collect::<Result<Vec<_>>>()?.len(), 1);
+    assert_eq!(log.stats().unwrap_err().kind(), ErrorKind::Corrupt);
+    Ok(())
+}

@@ -242,8 +242,8 @@ impl Partition {
         shared: &Arc<Shared>,
     ) -> Result<Self> {
         let state = StateFile::read(directory.clone())?;
-        let upkeep =
-            Upkeep { state, damage: None, compact_at: Duration::ZERO, report: RecoveryReport::default(), is_abandoned: false };
+        let (compact_at, report) = Default::default();
+        let upkeep = Upkeep { state, damage: None, may_end_early: false, compact_at, report, is_abandoned: false };
         let clock = &shared.schedule.clock;
         let (now, time_of_day) = (clock.now(), clock.timestamp());
         let last = upkeep.state.synced.map(|synced| (synced.time, synced.time_of_day));
@@ -770,7 +770,10 @@ impl Partition {
         let inner = &*self.inner;
         let look = || inner.refresh().and_then(|()| inner.all_facts().into_iter().collect::<Result<Vec<_>>>());
         let facts = self.look_beside_changes(|| inner.look_again(look))?;
-        inner.check_whole()?;
+        // A writer cannot open a damaged log.
+        if self.is_read_only() {
+            inner.upkeep.lock().damage.clone().map_or(Ok(()), Err)?;
+        }
         Ok(PartitionStats {
             log_start_offset: inner.start(),
             durable_offset: inner.durable.get(),
@@ -904,7 +907,7 @@ impl Inner {
         // A power cut may have left a part of a new one.
         writer.has_state = upkeep.state.get().generation > 0;
         upkeep.report = plan.report(self.durable.get(), end);
-        upkeep.damage = plan.damage;
+        (upkeep.damage, upkeep.may_end_early) = (plan.damage, plan.may_end_early);
         let Some(last) = last else { return Ok(()) };
         writer.clock.go_on_from(last.last_append(), self.shared.schedule.clock.now());
         writer.begun_at = last.first_append()?.unwrap_or_default();

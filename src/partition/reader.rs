@@ -139,7 +139,7 @@ impl Partition {
             }
             break;
         }
-        self.inner.check_whole().map(|()| None)
+        self.inner.check_end().map(|()| None)
     }
 }
 
@@ -307,8 +307,9 @@ impl Reader {
         let inner = &*self.inner;
         inner.check_open()?;
         let mut end = self.visible_end()?;
-        if self.position >= if self.level == Durability::Durable { inner.durable.get() } else { inner.end.get() } {
-            inner.check_whole()?;
+        let known_end = if self.level == Durability::Durable { &inner.durable } else { &inner.end };
+        if self.position >= known_end.get() {
+            inner.check_end()?;
         }
         // No truncation runs meanwhile.
         let cuts = inner.cuts.read();
@@ -446,8 +447,12 @@ impl Inner {
     }
 
     /// Fails if records may be missing at the end, because the log is damaged. Such a log can only be opened for reading.
-    pub(super) fn check_whole(&self) -> Result<()> {
-        if self.shared.lock.is_some() { Ok(()) } else { self.upkeep.lock().damage.clone().map_or(Ok(()), Err) }
+    fn check_end(&self) -> Result<()> {
+        if self.shared.lock.is_some() {
+            return Ok(());
+        }
+        let upkeep = self.upkeep.lock();
+        upkeep.damage.clone().filter(|_| upkeep.may_end_early).map_or(Ok(()), Err)
     }
 
     /// The segment with this offset.

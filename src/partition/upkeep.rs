@@ -26,8 +26,10 @@ const TIME_STEP: u32 = 3600;
 /// What only the thread needs that does the slow work.
 pub(super) struct Upkeep {
     pub(super) state: StateFile,
-    /// Damage that was found in a partition that is open for reading only. The log ends before it.
+    /// Damage that was found in a partition that is open for reading only.
     pub(super) damage: Option<Error>,
+    /// Because of it, records may be missing at the end.
+    pub(super) may_end_early: bool,
     /// A compaction has failed, and is tried again at this time.
     pub(super) compact_at: Duration,
     pub(super) report: RecoveryReport,
