@@ -224,8 +224,8 @@ impl ProcessOptions {
             ));
         }
         let checkpoints = broker.ensure_topic(&checkpoints, options)?;
-        if checkpoints.options().segment_bytes_max > segment_bytes {
-            // `disk_bytes_max` is lower than in the last run.
+        if checkpoints.options().segment_bytes_max != segment_bytes {
+            // `disk_bytes_max` has changed since the last run.
             broker.alter_topic(checkpoints.name(), |options| options.segment_bytes_max(segment_bytes))?;
         }
         let tasks = Tasks {
