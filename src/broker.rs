@@ -573,7 +573,7 @@ impl Broker {
     ///
     /// # Errors
     /// `ReadOnly` if the broker cannot write. Otherwise as for [`Broker::topic`]. After `Io`, the topic may still exist. Its records
-    /// that were not durable may be lost then, and no flush says so.
+    /// that were not durable may be lost then, and no flush says so. If it is gone, its space becomes free at the next start.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         refuse_own(name)?;
         if self.is_replicated() {
