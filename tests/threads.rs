@@ -1,13 +1,15 @@
 //! Real files, several producers, and a group whose members come, go and panic.
 
 use annals::disk::SimDisk;
-use annals::{Broker, BrokerOptions, Durability, ErrorKind, Record, Result, TopicOptions, TopicPartition};
+use annals::{
+    Broker, BrokerOptions, Durability, ErrorKind, Maintenance, Partition, Record, Result, TopicOptions, TopicPartition,
+};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Once, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -227,4 +229,35 @@ fn waiting_consumers_are_all_woken() {
     topics.iter().for_each(|topic| drop(producer.send(topic, Record::new("x")).unwrap()));
     assert!(waiting.into_iter().all(|member| member.join().unwrap() == 1));
     broker.close().unwrap();
+}
+
+/// A broker without threads, whose topic `t` has two durable records.
+fn two_records(disk: &SimDisk) -> Result<(Broker, Partition)> {
+    let broker = Broker::options().maintenance(Maintenance::Manual).open_in(disk.root())?;
+    let log = broker.create_topic("t", TopicOptions::new())?.partition(0)?;
+    (0..2).try_for_each(|_| log.append([Record::new("a").key("k")]).wait().map(drop))?;
+    Ok((broker, log))
+}
+
+/// Runs `work` in another thread. Returns when its first sync has begun, which is slow.
+fn beside_a_slow_sync(disk: &SimDisk, work: impl FnOnce() + Send + 'static) {
+    let ((begun, has_begun), first) = (mpsc::channel(), Once::new());
+    disk.on_sync(move || {
+        first.call_once(|| {
+            begun.send(()).unwrap();
+            thread::sleep(Duration::from_millis(200));
+        });
+    });
+    thread::spawn(work);
+    has_begun.recv().unwrap();
+}
+
+#[test]
+fn a_reader_waits_on_if_its_next_record_is_truncated_meanwhile() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let (_broker, log) = two_records(&disk)?;
+    let reader = log.read(1);
+    beside_a_slow_sync(&disk, move || assert_eq!(log.truncate(1).unwrap(), 1));
+    assert_eq!(reader.readable().wait_timeout(Duration::ZERO)?, None);
+    Ok(())
 }

@@ -352,6 +352,8 @@ impl Partition {
         let inner = &*self.inner;
         inner.refresh()?;
         let next_offset = offset.saturating_add(1);
+        // Before the end is looked at, so that a truncation that comes now is noticed.
+        let records = Appended { next_offset, ..self.all_appended() };
         let is_there = inner.end.reached(next_offset, waker) || {
             // An append looks for waiters when it has released this lock. So it finds this one, or its record is seen here.
             drop(inner.writer.lock());
@@ -368,7 +370,10 @@ impl Partition {
         if !is_there || level == Durability::Written {
             return Ok(is_there);
         }
-        inner.wait_durable(&Appended { next_offset, ..self.all_appended() }, Some(waker))
+        match inner.wait_durable(&records, Some(waker)) {
+            Err(_) if self.has_lost(&records) => self.poll_readable(offset, level, waker),
+            result => result,
+        }
     }
 
     /// Takes back a waker that [`Partition::poll_readable`] has got.
