@@ -542,7 +542,7 @@ impl Topic {
         let (closed, open): (Vec<_>, Vec<_>) = partitions.iter().partition(|partition| partition.is_closed());
         // The program may be about to close them. This waits for it.
         closed.into_iter().for_each(Partition::abandon);
-        open.into_iter().map(Partition::close_here).fold(Ok(()), Result::and)
+        open.into_iter().map(|partition| partition.close_here().map(drop)).fold(Ok(()), Result::and)
     }
 
     /// Fails if the topic was deleted or closed.

@@ -261,3 +261,13 @@ fn a_reader_waits_on_if_its_next_record_is_truncated_meanwhile() -> Result<()> {
     assert_eq!(reader.readable().wait_timeout(Duration::ZERO)?, None);
     Ok(())
 }
+
+#[test]
+fn a_broker_closes_while_another_thread_closes_its_partition() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let (broker, log) = two_records(&disk)?;
+    broker.maintain();
+    log.append_with(Durability::Written, [Record::new("b")]).wait()?;
+    beside_a_slow_sync(&disk, move || log.close().unwrap());
+    broker.close()
+}

@@ -672,16 +672,16 @@ impl Partition {
             // This broker could not carry out the next change.
             bail!(Unsupported, "a partition that other brokers have copies of is closed with its broker");
         }
-        self.close_here()
+        if self.close_here()? { Ok(()) } else { Err(self.inner.stopped()) }
     }
 
-    /// Closes the partition when its broker is closed.
-    pub(crate) fn close_here(&self) -> Result<()> {
+    /// Closes the partition when its broker is closed. Returns `false` if it was closed before, or by another thread meanwhile.
+    pub(crate) fn close_here(&self) -> Result<bool> {
         let inner = &*self.inner;
         inner.shared.check()?;
         if self.is_read_only() {
             self.abandon();
-            return Ok(());
+            return Ok(true);
         }
         let schedule = &inner.shared.schedule;
         if schedule.maintenance == Maintenance::Background {
@@ -697,7 +697,7 @@ impl Partition {
             _ => Ok(()),
         });
         if synced.as_ref().is_err_and(|error| error.kind() == ErrorKind::Closed) {
-            return synced;
+            return Ok(false);
         }
         inner.is_closing.store(true, Ordering::SeqCst);
         inner.stop(error!(Closed, "the partition was closed"));
@@ -723,7 +723,7 @@ impl Partition {
             .take()
             .or_else(|| inner.unflushed.lock().1.take())
             .filter(|_| !self.is_replicated());
-        result.and(first_error.map_or(Ok(()), Err))
+        result.and(first_error.map_or(Ok(true), Err))
     }
 
     /// Lets all later calls fail, because the files will be removed.
