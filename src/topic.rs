@@ -419,8 +419,8 @@ impl Topic {
             if partition.is_replicated() || !partition.is_closed() {
                 return Ok(partition.clone());
             }
-            // The program has closed it, or does so now. This waits for it.
-            partition.abandon();
+            // The program has closed it, or does so now. This waits for it. Closing calls the wakers.
+            partition.abandon_silently();
         }
         let id = TopicPartition { topic: inner.name.clone(), partition };
         let open = || {

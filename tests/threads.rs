@@ -271,3 +271,19 @@ fn a_broker_closes_while_another_thread_closes_its_partition() -> Result<()> {
     beside_a_slow_sync(&disk, move || log.close().unwrap());
     broker.close()
 }
+
+#[test]
+fn opening_a_partition_again_calls_no_waker_under_a_lock() -> Result<()> {
+    struct Opens(annals::Topic);
+    impl Wake for Opens {
+        fn wake(self: Arc<Self>) {
+            let _ = self.0.partition(0);
+        }
+    }
+    let (broker, log) = two_records(&SimDisk::new(1))?;
+    let (topic, (opened, is_open)) = (broker.topic("t")?, mpsc::channel());
+    log.close()?;
+    log.poll_readable(2, Durability::Durable, &Arc::new(Opens(topic.clone())).into()).unwrap_err();
+    thread::spawn(move || opened.send(topic.partition(0).map(drop)));
+    is_open.recv_timeout(Duration::from_secs(10)).expect("there is no deadlock")
+}
