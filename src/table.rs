@@ -148,7 +148,8 @@ impl Part {
     }
 
     fn update(&mut self) -> Result<()> {
-        let mut end = self.log.log_end_offset();
+        // The start comes first: a record that is deleted later may have been replaced by one behind this end.
+        let (start, mut end) = (self.log.log_start_offset(), self.log.log_end_offset());
         loop {
             match self.reader.next_before(end) {
                 // Compaction may have removed a record for a later one, which is needed then.
@@ -164,11 +165,13 @@ impl Part {
                     }
                 }
                 // Tombstones or other records were removed before this table has seen them, or the log was truncated.
-                Err(error) if error.kind() == ErrorKind::OutOfRange => *self = Self::new(self.log.clone()),
+                Err(error) if error.kind() == ErrorKind::OutOfRange => {
+                    *self = Self::new(self.log.clone());
+                    end = self.log.log_end_offset();
+                }
                 Err(error) => return Err(error),
             }
         }
-        let start = self.log.log_start_offset();
         if start > self.start {
             self.values.retain(|_, (offset, _)| *offset >= start);
             self.start = start;
