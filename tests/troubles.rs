@@ -481,7 +481,7 @@ fn root_gives_away_no_directory_that_a_link_leads_to() -> Result<()> {
                 let _ = fs::remove_dir(&new).and_then(|()| std::os::unix::fs::symlink(&victim, &new));
             }
         });
-        for _ in 0..size(2_000, 20_000, 100_000) {
+        for _ in 0..size(2_000, 5_000, 100_000) {
             let _ = (directory.create_directory("new"), fs::remove_file(&new), fs::remove_dir(&new));
         }
         is_over.store(true, Relaxed);

@@ -41,7 +41,7 @@ fn main() -> Result<()> {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments[..] {
         ["run", directory] => run(Path::new(directory), ROUNDS, 1, "")?,
-        ["run", directory, "short"] => run(Path::new(directory), 1, 64, "")?,
+        ["run", directory, "short"] => run(Path::new(directory), 1, 256, "")?,
         ["run", directory, word] => run(Path::new(directory), ROUNDS, 1, word)?,
         ["publish"] => report::publish(&report::load()?)?,
         // One measurement, in a process of its own.
