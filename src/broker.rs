@@ -276,7 +276,7 @@ impl BrokerOptions {
             // The limit counts what all partitions have, and may delete the oldest records of any.
             for name in broker.topics()? {
                 // Whoever uses a damaged topic or partition gets the error.
-                let Ok(topic) = broker.topic(&name) else { continue };
+                let Ok(topic) = broker.find_topic(&name) else { continue };
                 (0..topic.partition_count()).for_each(|partition| drop(topic.partition_here(partition)));
             }
             let _ = broker.offsets_partition(false);
@@ -491,8 +491,7 @@ impl Broker {
     /// - `Corrupt`, `Unsupported`, `Io`: its settings cannot be read or synced. Other topics can be used.
     /// - `Closed`: the broker was closed.
     pub fn topic(&self, name: &str) -> Result<Topic> {
-        refuse_own(name)?;
-        let topic = self.find_locked(name, &mut *self.lock_topics_for(name)?)?.ok_or_else(|| no_topic(name))?;
+        let topic = self.find_topic(name)?;
         topic.sync_names().map(|()| topic)
     }
 
@@ -729,6 +728,12 @@ impl Broker {
         Reservation { inner: &self.inner, name, created: None }
     }
 
+    /// Like [`Broker::topic`], but without a sync. A power cut may take back the last change of its options.
+    pub(crate) fn find_topic(&self, name: &str) -> Result<Topic> {
+        refuse_own(name)?;
+        self.find_locked(name, &mut *self.lock_topics_for(name)?)?.ok_or_else(|| no_topic(name))
+    }
+
     /// Finds a topic. One that is being created or deleted counts as missing.
     fn find_locked(&self, name: &str, topics: &mut Topics) -> Result<Option<Topic>> {
         if let Some(topic) = topics.get(name) {
@@ -799,7 +804,7 @@ impl Broker {
     pub fn describe_group(&self, name: &str) -> Result<GroupDescription> {
         check_name(name)?;
         self.loaded_groups()?.describe(name, |partition| {
-            let topic = self.topic(&partition.topic)?;
+            let topic = self.find_topic(&partition.topic)?;
             Ok((topic.id(), topic.partition_if_copied(partition.partition)))
         })
     }

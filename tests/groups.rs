@@ -1045,3 +1045,14 @@ fn a_member_hears_that_its_start_could_not_be_found() {
     assert_eq!(member.poll(NOW).unwrap_err().kind(), ErrorKind::Io);
     assert_eq!(member.poll(NOW).unwrap().len(), 3);
 }
+
+#[test]
+fn a_failed_sync_hides_no_committed_offset() {
+    let world = World::new();
+    append(&world.topic("t", 1), 0, 3);
+    world.broker.reset_group_offsets("g", [(("t", 0), 2)]).unwrap();
+    let world = World::on(world.disk.after_kill(), world.clock.clone());
+    world.broker.groups().unwrap();
+    world.disk.inject(Fault::new(Operation::SyncDirectory).forever());
+    assert_eq!(world.committed("t", 0), Some(2));
+}

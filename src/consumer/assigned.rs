@@ -84,7 +84,7 @@ impl Assigned {
         if self.log.is_some() {
             return Ok(());
         }
-        let topic = options.broker.topic(&self.partition.topic)?;
+        let topic = options.broker.find_topic(&self.partition.topic)?;
         let committed = group.and_then(|group| group.offsets.committed(&group.name, &self.partition, topic.id()));
         let committed = committed.map(|committed| committed.offset);
         // The program sees this position if the partition cannot be opened now.

@@ -634,7 +634,7 @@ impl Consumer {
     /// [`Broker::groups`](crate::Broker::groups).
     pub fn committed(&self, partition: impl Into<TopicPartition>) -> Result<Option<CommittedOffset>> {
         let (group, partition) = (self.group()?, partition.into());
-        let topic_id = self.options.broker.topic(&partition.topic)?.id();
+        let topic_id = self.options.broker.find_topic(&partition.topic)?.id();
         // If this broker only reads, the writer may have committed more.
         Ok(self.options.broker.loaded_groups()?.offsets.committed(&group.name, &partition, topic_id))
     }

@@ -57,7 +57,7 @@ impl Assigned {
     /// Whether the log was closed, but neither the topic nor the broker is gone.
     pub(super) fn is_replaced(&self, broker: &Broker) -> bool {
         let is_replicated = self.log.as_ref().is_some_and(Partition::is_replicated);
-        is_replicated && broker.topic(&self.partition.topic).is_ok_and(|topic| topic.id() == self.topic_id)
+        is_replicated && broker.find_topic(&self.partition.topic).is_ok_and(|topic| topic.id() == self.topic_id)
     }
 
     /// Opens the partition again, and goes on where it was.

@@ -159,8 +159,12 @@ impl Model {
 
     /// Compares the broker with the model, and takes over what was not certain. The records of the `level` have to be there.
     fn check(&mut self, broker: &Broker, level: Durability) -> Result<()> {
-        if let Some((name, states)) = self.change.take() {
-            let count = broker.topic(&name).map_or(0, |topic| topic.partition_count() as usize);
+        if let Some((name, states)) = self.change.clone() {
+            let count = match broker.topic(&name) {
+                Err(error) if error.kind() == ErrorKind::NotFound => 0,
+                topic => topic?.partition_count() as usize,
+            };
+            self.change = None;
             let state = states
                 .into_iter()
                 .find(|state| state.as_ref().map_or(0, Vec::len) == count)
