@@ -626,7 +626,7 @@ impl Broker {
             // This forgets the topics that the writer has deleted.
             self.topics()?;
         }
-        let topics: Vec<_> = self.lock_topics()?.values().flatten().cloned().collect();
+        let topics = self.open_topics()?;
         Ok(topics.iter().flat_map(Topic::open_partitions).map(|partition| (partition.id().clone(), partition.stats())).collect())
     }
 
@@ -726,6 +726,11 @@ impl Broker {
     fn reserve<'a>(&'a self, name: &'a str, mut topics: MutexGuard<'_, Topics>) -> Reservation<'a> {
         topics.insert(name.to_owned(), None);
         Reservation { inner: &self.inner, name, created: None }
+    }
+
+    /// The topics that are in use. This does not look at the disk.
+    pub(crate) fn open_topics(&self) -> Result<Vec<Topic>> {
+        Ok(self.lock_topics()?.values().flatten().cloned().collect())
     }
 
     /// Like [`Broker::topic`], but without a sync. A power cut may take back the last change of its options.

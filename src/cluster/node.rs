@@ -799,8 +799,7 @@ impl Node {
     /// Lets everything fail that uses the copies of a shard.
     fn stop_copies(&self, shard: u32, error: &Error) -> Result<()> {
         let (broker, error) = (self.broker.upgrade()?, poisoned(error));
-        for name in broker.topics()? {
-            let topic = broker.topic(&name)?;
+        for topic in broker.open_topics()? {
             let copies = topic.open_partitions().into_iter().filter(|copy| shard_of(topic.id(), copy.id().partition) == shard);
             copies.for_each(|copy| copy.stop(&error));
         }

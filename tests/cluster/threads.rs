@@ -1,7 +1,7 @@
 //! Clusters of real threads, in memory and over TCP.
 
 use annals::cluster::{Cluster, Inbox, Lane, MemoryNetwork, Tls, Transport};
-use annals::disk::SimDisk;
+use annals::disk::{Fault, Operation, SimDisk};
 use annals::{Broker, BrokerOptions, Consumer, ErrorKind, Record, Result, Retention, StartAt, TopicOptions};
 use std::collections::BTreeSet;
 use std::net::TcpListener;
@@ -678,4 +678,15 @@ fn wrong_certificates_are_refused() {
         let error = Tls::from_pem(authority, certificate, key).unwrap_err();
         assert!(error.kind() == ErrorKind::InvalidInput && error.to_string().starts_with(expected), "{error}");
     }
+}
+
+#[test]
+fn a_waiting_consumer_hears_that_the_disk_is_gone() {
+    let server = open_at(&MemoryNetwork::new(), 1, "1", &[], SimDisk::new(1));
+    let log = server.broker.create_topic("orders", TopicOptions::new()).unwrap().partition(0).unwrap();
+    let mut consumer = server.broker.consumer().assign([("orders", 0)]).build().unwrap();
+    assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
+    server.disk.inject(Fault::new(Operation::Any).forever());
+    log.append([Record::new("a")]).wait().unwrap_err();
+    consumer.poll(PATIENCE).unwrap_err();
 }
