@@ -20,7 +20,7 @@ impl BrokerOptions {
     pub(super) fn check_peers(&self, directory: &dyn Directory) -> Result<()> {
         // It is empty if the first start has failed.
         let of_cluster = directory.open_directory(CLUSTER_DIRECTORY).and_then(|of_cluster| of_cluster.names());
-        if self.peers.is_none() && of_cluster.is_ok_and(|names| !names.is_empty()) {
+        if self.peers.is_none() && unless(ErrorKind::NotFound, of_cluster)?.is_some_and(|names| !names.is_empty()) {
             let path = directory.path().display();
             bail!(InvalidInput, "{path} belongs to a broker of a cluster: open it with `BrokerOptions::cluster`");
         }

@@ -690,3 +690,13 @@ fn a_waiting_consumer_hears_that_the_disk_is_gone() {
     log.append([Record::new("a")]).wait().unwrap_err();
     consumer.poll(PATIENCE).unwrap_err();
 }
+
+#[test]
+fn no_read_error_lets_a_broker_of_a_cluster_open_alone() {
+    let server = open_at(&MemoryNetwork::new(), 1, "1", &[], SimDisk::new(1));
+    for count in 0..10 {
+        let disk = server.disk.after_kill();
+        disk.inject(Fault::new(Operation::Any).after(count));
+        BrokerOptions::new().open_in(disk.root()).unwrap_err();
+    }
+}
