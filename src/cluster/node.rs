@@ -94,6 +94,8 @@ impl Node {
         let (parent, _) = broker.owned_directory()?;
         let directory = parent.create_directory(CLUSTER_DIRECTORY)?;
         parent.sync()?;
+        // A killed process may have renamed a shard. A power cut must not bring it back without its records.
+        directory.sync()?;
         for number in directory.names()?.iter().filter_map(|name| name.strip_suffix(OLD)?.parse().ok()) {
             remove_shard(&*directory, broker, number)?;
         }
