@@ -4,7 +4,7 @@
 
 use crate::cluster::raft::{LogId, Vote};
 use crate::cluster::wire::{Reader, Wire, Writer, structs};
-use crate::disk::{Directory, File};
+use crate::disk::Directory;
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -70,25 +70,27 @@ impl PromiseFile {
         let _writing = self.writing.lock();
         let mut new = self.get();
         change(&mut new);
-        let file = self.create()?;
+        let file = wait_for_files(|| self.directory.create(NEW_FILE))?;
         file.write_at(&to_file(&new), 0)?;
         file.sync()?;
-        self.directory.rename(NEW_FILE, FILE)?;
+        // A rename opens a file, too.
+        drop(file);
+        wait_for_files(|| self.directory.rename(NEW_FILE, FILE))?;
         self.directory.sync()?;
         *self.promises.lock() = new;
         Ok(())
     }
+}
 
-    /// Creates the new file. An error would stop the shard, so this waits for some seconds while the process has too many files open.
-    fn create(&self) -> Result<Arc<dyn File>> {
-        for _ in 0..50 {
-            match self.directory.create(NEW_FILE) {
-                Err(error) if error.kind() == ErrorKind::TooManyFiles => std::thread::sleep(Duration::from_millis(100)),
-                file => return file,
-            }
+/// Tries `act` for some seconds while the process has too many files open. An error would stop the shard.
+fn wait_for_files<T>(act: impl Fn() -> Result<T>) -> Result<T> {
+    for _ in 0..50 {
+        match act() {
+            Err(error) if error.kind() == ErrorKind::TooManyFiles => std::thread::sleep(Duration::from_millis(100)),
+            result => return result,
         }
-        self.directory.create(NEW_FILE)
     }
+    act()
 }
 
 structs! {

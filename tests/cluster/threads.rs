@@ -700,3 +700,10 @@ fn no_read_error_lets_a_broker_of_a_cluster_open_alone() {
         BrokerOptions::new().open_in(disk.root()).unwrap_err();
     }
 }
+
+#[test]
+fn a_broker_waits_if_it_has_too_many_files_to_rename_one() {
+    let disk = SimDisk::new(1);
+    disk.inject(Fault::new(Operation::Rename).error(ErrorKind::TooManyFiles));
+    open_at(&MemoryNetwork::new(), 1, "1", &[], disk);
+}
