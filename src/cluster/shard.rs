@@ -27,8 +27,8 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{ChangeMembers, RaftMetrics};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 const JOURNAL: &str = "journal";
@@ -77,6 +77,8 @@ pub(crate) struct Shard {
     is_copying: AtomicBool,
     /// So many questions for records had no answer in time since the last one that had.
     failed_copies: AtomicU32,
+    /// Why copied records could not be stored.
+    copy_error: OnceLock<Error>,
     checkpoint: Mutex<Checkpoint>,
 }
 
@@ -151,13 +153,14 @@ impl Shard {
             addresses,
             is_copying: AtomicBool::new(false),
             failed_copies: AtomicU32::new(0),
+            copy_error: OnceLock::new(),
             checkpoint: Mutex::default(),
         }))
     }
 
     /// Fails if this copy cannot go on, for example because a write has failed.
     pub(crate) fn check(&self) -> Result<()> {
-        self.metrics().running_state.map_err(fatal)
+        self.metrics().running_state.map_err(|error| self.copy_error.get().map_or_else(|| fatal(error), fatal))
     }
 
     pub(crate) fn metrics(&self) -> RaftMetrics<Types> {
@@ -430,8 +433,14 @@ impl Shard {
         if !self.is_copying.swap(true, Ordering::AcqRel) {
             let leader = leader.to_owned();
             Types::spawn(async move {
-                // If it breaks off, the leader asks again, and copying goes on where it was.
-                let _ = self.copy_missing(&leader, table).await;
+                // A failure of this disk stops the shard. After other errors, the leader asks again, and copying goes on where it was.
+                if let Err(error) = self.copy_missing(&leader, table).await
+                    && matches!(error.kind(), ErrorKind::Io | ErrorKind::NoSpace | ErrorKind::Poisoned)
+                {
+                    self.copy_error.get_or_init(|| error);
+                    // An error means that it has ended already.
+                    let _ = self.raft.shutdown().await;
+                }
                 self.is_copying.store(false, Ordering::Release);
             });
         }

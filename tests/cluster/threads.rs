@@ -707,3 +707,26 @@ fn a_broker_waits_if_it_has_too_many_files_to_rename_one() {
     disk.inject(Fault::new(Operation::Rename).error(ErrorKind::TooManyFiles));
     open_at(&MemoryNetwork::new(), 1, "1", &[], disk);
 }
+
+#[test]
+fn a_new_broker_hears_that_old_records_do_not_fit() {
+    let (network, disk) = (MemoryNetwork::new(), SimDisk::new(1));
+    // These records are in no journal, so they are copied from the partition.
+    let alone = BrokerOptions::new().open_in(disk.root()).unwrap();
+    let log = alone.create_topic("orders", TopicOptions::new()).unwrap().partition(0).unwrap();
+    for _ in 0..16 {
+        log.append([Record::new(&vec![7; 500_000])]).wait().unwrap();
+    }
+    alone.close().unwrap();
+    let _first = open_at(&network, 1, "1", &[], disk);
+
+    let small = SimDisk::new(2);
+    small.set_budget(4 << 20);
+    let read = || {
+        let cluster = Cluster::new(2, "2", network.transport("2")).peers(["1"]).open_timeout(PATIENCE);
+        let second = BrokerOptions::new().cluster(cluster).open_in(small.root())?;
+        second.consumer().assign([("orders", 0)]).build()?.poll(PATIENCE)
+    };
+    let error = read().unwrap_err();
+    assert!(error.to_string().contains("orders/0"), "{error}");
+}
