@@ -9,7 +9,7 @@ use crate::cluster::transport::{FRAME_LEN_MAX, Inbox, Lane, Transport};
 use crate::{Error, Result};
 use futures_util::future::select;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
@@ -30,6 +30,8 @@ const QUEUE_MAX: usize = 1000;
 const UNANSWERED_MAX: Duration = Duration::from_secs(5);
 /// A connection that was not used for this time is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// So many connections may be in their handshake. Then the oldest is closed, so that strangers cannot take all files of the process.
+const HANDSHAKES_MAX: usize = 100;
 const ADDRESS_LEN_MAX: u32 = 1000;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// While another broker cannot be reached, this time passes before the next try. What is to be sent meanwhile is dropped.
@@ -122,38 +124,44 @@ impl Transport for Tcp {
 }
 
 async fn accept(listener: &TcpListener, tls: Option<Tls>, inbox: &Inbox) {
+    let mut handshakes = VecDeque::new();
     loop {
-        match listener.accept().await {
-            Ok((stream, _)) => {
-                let (inbox, tls) = (inbox.clone(), tls.clone());
-                // Whoever is at the other end opens a new connection after an error.
-                tokio::spawn(async move {
-                    match tls {
-                        None => receive_all(stream, &inbox).await,
-                        Some(tls) => receive_all(timeout(CONNECT_TIMEOUT, tls.accept(stream)).await??, &inbox).await,
-                    }
-                });
-            }
+        let Ok((stream, _)) = listener.accept().await else {
             // For example, too many files are open.
-            Err(_) => tokio::time::sleep(CONNECT_PAUSE).await,
+            tokio::time::sleep(CONNECT_PAUSE).await;
+            continue;
+        };
+        // Whoever is at the other end opens a new connection after an error.
+        handshakes.push_back(tokio::spawn(timeout(CONNECT_TIMEOUT, handshake(stream, tls.clone(), inbox.clone()))));
+        handshakes.retain(|handshake| !handshake.is_finished());
+        if handshakes.len() > HANDSHAKES_MAX
+            && let Some(oldest) = handshakes.pop_front()
+        {
+            oldest.abort();
+            let _ = oldest.await;
         }
     }
 }
 
-async fn receive_all(stream: impl Stream, inbox: &Inbox) -> io::Result<()> {
-    let mut stream = BufReader::new(stream);
-    let greet = async {
-        let mut magic = [0; MAGIC.len()];
-        stream.read_exact(&mut magic).await?;
-        if magic != *MAGIC {
-            return Err(io::ErrorKind::InvalidData.into());
-        }
-        let from = receive(&mut stream, ADDRESS_LEN_MAX).await?;
-        stream.write_all(MAGIC).await?;
-        stream.flush().await?;
-        String::from_utf8(from).map_err(|_| io::Error::from(io::ErrorKind::InvalidData))
-    };
-    let from = timeout(CONNECT_TIMEOUT, greet).await??;
+/// Finds out who is at the other end, and starts a task that receives its frames.
+async fn handshake(stream: TcpStream, tls: Option<Tls>, inbox: Inbox) -> io::Result<()> {
+    let mut stream = BufReader::new(match tls {
+        None => Box::new(stream),
+        Some(tls) => tls.accept(stream).await?,
+    });
+    let mut magic = [0; MAGIC.len()];
+    stream.read_exact(&mut magic).await?;
+    if magic != *MAGIC {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let from = String::from_utf8(receive(&mut stream, ADDRESS_LEN_MAX).await?).map_err(io::Error::other)?;
+    stream.write_all(MAGIC).await?;
+    stream.flush().await?;
+    tokio::spawn(receive_all(stream, from, inbox));
+    Ok(())
+}
+
+async fn receive_all(mut stream: BufReader<impl Stream>, from: String, inbox: Inbox) -> io::Result<()> {
     loop {
         // A computer that has vanished does not close its connections.
         inbox.deliver(&from, timeout(IDLE_TIMEOUT + SEND_TIMEOUT, receive(&mut stream, FRAME_LEN_MAX)).await??);

@@ -4,7 +4,7 @@ use annals::cluster::{Cluster, Inbox, Lane, MemoryNetwork, Tls, Transport};
 use annals::disk::{Fault, Operation, SimDisk};
 use annals::{Broker, BrokerOptions, Consumer, ErrorKind, Record, Result, Retention, StartAt, TopicOptions};
 use std::collections::BTreeSet;
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -729,4 +729,17 @@ fn a_new_broker_hears_that_old_records_do_not_fit() {
     };
     let error = read().unwrap_err();
     assert!(error.to_string().contains("orders/0"), "{error}");
+}
+
+#[test]
+fn silent_strangers_cannot_keep_many_connections_open() {
+    let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let _broker = BrokerOptions::new().cluster(Cluster::tcp(1, &address)).open_in_memory().unwrap();
+    // On a busy machine, the time for a handshake may be over first.
+    wait_for("connection that is closed early", || {
+        let start = Instant::now();
+        let strangers: Vec<_> = (0..120).map(|_| TcpStream::connect(&address).unwrap()).collect();
+        assert_eq!(strangers[0].peek(&mut [0]).unwrap(), 0);
+        (start.elapsed() < Duration::from_secs(2)).then_some(())
+    });
 }
