@@ -149,7 +149,7 @@ impl Part {
 
     fn update(&mut self) -> Result<()> {
         // The start comes first: a record that is deleted later may have been replaced by one behind this end.
-        let (start, mut end) = (self.log.log_start_offset(), self.log.log_end_offset());
+        let (mut start, mut end) = (self.log.log_start_offset(), self.log.log_end_offset());
         loop {
             match self.reader.next_before(end) {
                 // Compaction may have removed a record for a later one, which is needed then.
@@ -167,7 +167,7 @@ impl Part {
                 // Tombstones or other records were removed before this table has seen them, or the log was truncated.
                 Err(error) if error.kind() == ErrorKind::OutOfRange => {
                     *self = Self::new(self.log.clone());
-                    end = self.log.log_end_offset();
+                    (start, end) = (self.start, self.log.log_end_offset());
                 }
                 Err(error) => return Err(error),
             }

@@ -287,3 +287,24 @@ fn opening_a_partition_again_calls_no_waker_under_a_lock() -> Result<()> {
     thread::spawn(move || opened.send(topic.partition(0).map(drop)));
     is_open.recv_timeout(Duration::from_secs(10)).expect("there is no deadlock")
 }
+
+#[test]
+fn a_table_notices_that_a_truncation_has_moved_the_start_back() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let broker = Broker::options().maintenance(Maintenance::Manual).open_in(disk.root())?;
+    let topic = broker.create_topic("t", TopicOptions::new())?;
+    let (log, truncated) = (topic.partition(0)?, topic.partition(0)?);
+    let append = || log.append(["a", "b", "c", "d"].map(|key| Record::new("x").key(key))).wait();
+    append()?;
+    log.delete_records(2)?;
+    let mut table = annals::Table::open(&topic)?;
+    // This removes the whole batch.
+    beside_a_slow_sync(&disk, move || assert_eq!(truncated.truncate(3).unwrap(), 0));
+    table.update()?;
+    append()?;
+    table.update()?;
+    log.delete_records(1)?;
+    table.update()?;
+    assert_eq!(table.len(), 3);
+    Ok(())
+}
