@@ -728,7 +728,7 @@ fn a_new_broker_hears_that_old_records_do_not_fit() {
         second.consumer().assign([("orders", 0)]).build()?.poll(PATIENCE)
     };
     let error = read().unwrap_err();
-    assert!(error.to_string().contains("orders/0"), "{error}");
+    assert!(error.to_string().contains("disk is full"), "{error}");
 }
 
 #[test]
