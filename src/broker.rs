@@ -27,7 +27,7 @@ use crate::partition::{Compaction, Partition, PartitionStats, Shared, SharedOpti
 use crate::receipt::Receipt;
 use crate::record::TopicPartition;
 
-use crate::schedule::{self, Maintenance, Schedule};
+use crate::schedule::{self, Maintenance, Schedule, Work};
 use crate::topic::{Topic, UNNAMED, check_name};
 use crate::wait::Watermark;
 use crate::{Error, ErrorKind, Result};
@@ -269,6 +269,7 @@ impl BrokerOptions {
             topics: Mutex::default(),
             released: Condvar::new(),
             has_unsure_topic: AtomicBool::new(false),
+            is_retry_due: AtomicBool::new(false),
             closed: Watermark::default(),
         };
         let broker = Broker { inner: Arc::new(inner) };
@@ -337,9 +338,19 @@ struct Inner {
     released: Condvar,
     /// The creation of a topic has failed. It may be there nevertheless, with a name that a power cut can take back.
     has_unsure_topic: AtomicBool,
+    /// A topic could not be read for a group. The schedule has an entry to try it again.
+    is_retry_due: AtomicBool,
     groups: Groups,
     /// 1 when the broker is closed. Changed under the lock of `topics`.
     closed: Watermark,
+}
+
+/// Lets the groups look for their topics again.
+impl Work for Inner {
+    fn run(self: Arc<Self>) {
+        self.is_retry_due.store(false, Relaxed);
+        Broker { inner: self }.update_groups();
+    }
 }
 
 /// The topics that were used. The directory knows all of them. `None`: it is being created or deleted, and only the thread that does it may open
@@ -869,13 +880,16 @@ impl Broker {
         topic.map(|topic| topic.partition(0)).transpose()
     }
 
-    /// What a group has to know of a topic. `None`: there is no such topic, or it is damaged.
+    /// What a group has to know of a topic. `None`: there is no such topic, or it cannot be read.
     pub(crate) fn topic_facts(&self, name: &str) -> Option<TopicFacts> {
         check_name(name).ok()?;
         let mut topics = self.lock_topics().ok()?;
         // If it is being created or deleted, the groups are told when that is done.
-        let topic = self.find_locked(name, &mut topics).ok()??;
-        Some(TopicFacts { id: topic.id(), partition_count: topic.partition_count() })
+        let topic = self.find_locked(name, &mut topics);
+        if topic.as_ref().is_err_and(|error| !error.is_permanent()) && !self.inner.is_retry_due.swap(true, Relaxed) {
+            self.upkeep().add(Duration::from_secs(1), Arc::downgrade(&self.inner));
+        }
+        topic.ok()?.map(|topic| TopicFacts { id: topic.id(), partition_count: topic.partition_count() })
     }
 
     /// Tells the groups that topics have changed.

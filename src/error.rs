@@ -127,6 +127,11 @@ impl Error {
         self.0.kind
     }
 
+    /// Whether reading the same file again is of no use, until somebody repairs it or changes its rights.
+    pub(crate) fn is_permanent(&self) -> bool {
+        [ErrorKind::Corrupt, ErrorKind::Unsupported, ErrorKind::ReadOnly].contains(&self.kind())
+    }
+
     /// Puts a place in front of the message, for example a file name.
     ///
     #[doc = example!()]

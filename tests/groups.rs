@@ -1056,3 +1056,20 @@ fn a_failed_sync_hides_no_committed_offset() {
     world.disk.inject(Fault::new(Operation::SyncDirectory).forever());
     assert_eq!(world.committed("t", 0), Some(2));
 }
+
+#[test]
+fn a_member_gets_a_topic_back_that_could_not_be_read_for_some_time() {
+    let world = World::new();
+    append(&world.topic("t", 1), 0, 3);
+    let mut member = world.member("t").build().unwrap();
+    // The deletion fails, and then the broker cannot find out that the topic is still there.
+    world.disk.inject(Fault::new(Operation::Any).forever());
+    world.broker.delete_topic("t").unwrap_err();
+    for _ in 0..5 {
+        world.pass(SECOND);
+        assert!(member.poll(NOW).unwrap().is_empty());
+    }
+    world.disk.clear_faults();
+    world.pass(SECOND);
+    assert_eq!(member.poll(NOW).unwrap().len(), 3);
+}

@@ -589,16 +589,14 @@ debug!(ConsumerOptions, |options| group: options.group);
 impl Subscription {
     /// The topics that are wanted now.
     pub(super) fn topics(&self, broker: &Broker) -> Result<BTreeSet<Arc<str>>> {
-        // The group would take a topic that cannot be read now for a missing one, and not look again.
+        // The group would take a topic that cannot be read now for a missing one, and the program would get no error.
         let check = |name: &str| unless(ErrorKind::NotFound, broker.topic(name)).map(drop);
         match self {
             Self::Names(names) => names.iter().try_for_each(|name| check(name)).map(|()| names.clone()),
             Self::Matching(rule) => {
                 let names = broker.topics()?.into_iter().filter(|name| rule(name));
-                // These errors do not pass, and must not stop all other topics.
-                let stays =
-                    |error: &Error| [ErrorKind::Corrupt, ErrorKind::Unsupported, ErrorKind::ReadOnly].contains(&error.kind());
-                names.map(|name| check(&name).err().filter(|error| !stays(error)).map_or(Ok(name.into()), Err)).collect()
+                // A permanent error must not stop all other topics.
+                names.map(|name| check(&name).err().filter(|error| !error.is_permanent()).map_or(Ok(name.into()), Err)).collect()
             }
         }
     }
