@@ -4,7 +4,7 @@ use crate::logs::*;
 use parking_lot::Mutex;
 use std::path::Path;
 use std::slice::Chunks;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Measurements of the same work with several logs.
 pub struct Row {
@@ -67,6 +67,8 @@ pub enum Ending {
 }
 
 const MIB: u64 = 1 << 20;
+/// A log is read again and again for this time. One pass takes a tenth of a second, and the machine can be slow for all of it.
+const READ_TIME: Duration = Duration::from_millis(500);
 /// The record is in the page cache when the append returns, so it survives the end of the process.
 const WRITTEN: &[&str] = &["annals", "khata-rs", "walrus-rust", "commitlog", "raft-engine", "limit"];
 /// With one record in a batch, there is also a loop that makes such batches.
@@ -278,9 +280,12 @@ impl Row {
                 let mut records = Records::new(value, batch, 0);
                 (0..count).try_for_each(|_| log.append(records.next()))?;
                 log.sync()?;
-                let started = Instant::now();
-                check(&mut log, value, count * batch as u64)?;
-                Ok(vec![self.rate(started, count * batch as u64, value)])
+                let (started, mut read) = (Instant::now(), 0);
+                while read == 0 || started.elapsed() < READ_TIME / divisor as u32 {
+                    check(&mut log, value, count * batch as u64)?;
+                    read += count * batch as u64;
+                }
+                Ok(vec![self.rate(started, read, value)])
             }
             Work::Open(_) => {
                 log.append(Records::new(1024, 1, 1).next())?;
