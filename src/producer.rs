@@ -483,9 +483,16 @@ impl Pending<()> for Flush {
     fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<()>> {
         let mut result = self.unflushed.lock();
         let unflushed = result.as_mut().map_err(|error| error.clone())?;
-        while let Some(Unflushed { open, last_batch, reports, records }) = unflushed.last() {
+        while let Some(Unflushed { open, last_batch, reports, records }) = unflushed.last_mut() {
+            if waker.is_none() && last_batch.as_ref().is_some_and(|batch| batch.result.get().is_none()) {
+                open.append();
+            }
             if !last_batch.as_ref().is_none_or(|batch| batch.has_result.wait(1, waker)) {
                 return Ok(None);
+            }
+            if let Some(Ok(last)) = last_batch.as_ref().and_then(|batch| batch.result.get()) {
+                // It may have waited for room when the flush began.
+                records.next_offset = records.next_offset.max(last.next_offset);
             }
             let is_done = || Ok(open.durability() == Durability::Written || open.log.wait_durable(records, waker)?);
             let is_done = open.report_error(*reports).map_or_else(is_done, Err);
@@ -709,12 +716,11 @@ impl OpenBatch {
         }
     }
 
-    /// The same for a flush. Returns how things were before: the last batch without a result, and the count of reported errors.
+    /// Begins a flush. Returns how things were before: the last batch without a result, and the count of reported errors.
     fn append_last(&self) -> (Option<Arc<SentBatch>>, u64) {
         let state = self.state.lock();
         let before = (state.sent.clone().or_else(|| state.on_its_way.clone()), state.error.reports);
-        drop(state);
-        self.append();
+        self.append_soon(state);
         before
     }
 

@@ -536,6 +536,26 @@ fn a_disk_that_is_behind_does_not_block_for_ever() {
     broker.close().unwrap();
 }
 
+#[test]
+fn a_flush_begins_without_waiting_for_the_disk() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let broker = BrokerOptions::new().unsynced_bytes_max(64 << 10).open_in(disk.root())?;
+    let topic = broker.create_topic("t", TopicOptions::new())?;
+    let producer = broker.producer().block_max(Duration::ZERO).build()?;
+    producer.send(&topic, Record::new("first"))?.wait()?;
+    let gate = Gate::new(&disk);
+    gate.set(false);
+    let count = (0..1000).take_while(|_| producer.send(&topic, Record::new(&[0; 1000])).is_ok()).count();
+    let (sender, receiver) = std::sync::mpsc::channel();
+    thread::spawn(move || sender.send(producer.flush()));
+    let flush = receiver.recv_timeout(10 * SECOND).expect("the call does not wait");
+    assert_eq!(flush.wait_timeout(Duration::ZERO)?, None);
+    gate.set(true);
+    flush.wait()?;
+    assert_eq!(topic.partition(0)?.durable_offset(), 1 + count as u64);
+    Ok(())
+}
+
 struct Flag(AtomicBool, thread::Thread);
 
 impl Wake for Flag {
