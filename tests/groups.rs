@@ -1073,3 +1073,21 @@ fn a_member_gets_a_topic_back_that_could_not_be_read_for_some_time() {
     world.pass(SECOND);
     assert_eq!(member.poll(NOW).unwrap().len(), 3);
 }
+
+#[test]
+fn a_member_that_comes_and_goes_causes_no_work_for_other_groups() {
+    let world = World::new();
+    world.topic("t", 1);
+    let visit = |number| {
+        let mut member = world.member("t").group(format!("g{number}")).build().unwrap();
+        member.poll(NOW).unwrap();
+        member.commit();
+        drop(member);
+        let start = std::time::Instant::now();
+        world.broker.maintain();
+        start.elapsed()
+    };
+    let times: Vec<_> = (0..4000).map(visit).collect();
+    let [first, last] = [&times[..500], &times[3500..]].map(|times| *times.iter().min().unwrap());
+    assert!(last < 5 * first, "{first:?} with few groups, {last:?} with many");
+}
