@@ -1091,3 +1091,20 @@ fn a_member_that_comes_and_goes_causes_no_work_for_other_groups() {
     let [first, last] = [&times[..500], &times[3500..]].map(|times| *times.iter().min().unwrap());
     assert!(last < 5 * first, "{first:?} with few groups, {last:?} with many");
 }
+
+#[test]
+fn a_commit_that_waits_for_many_partitions_is_stored_at_once() {
+    let changes = [false, true].map(|syncs_first| {
+        let world = World::new();
+        let topic = world.topic("t", 20);
+        let receipts: Vec<_> = (0..20).map(|number| topic.partition(number).unwrap().append([Record::new("x")])).collect();
+        let mut member = world.member("t").read_level(Durability::Written).build().unwrap();
+        assert_eq!(member.poll(NOW).unwrap().len(), 20);
+        if syncs_first {
+            receipts.into_iter().for_each(|receipt| assert!(receipt.wait().is_ok()));
+        }
+        member.commit().wait().unwrap();
+        world.disk.count(Operation::Write)
+    });
+    assert_eq!(changes[0], changes[1]);
+}
