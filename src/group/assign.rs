@@ -267,6 +267,8 @@ impl Shares {
 
     /// Returns partitions to the members that had them before, where this leaves the shares as even as they are.
     fn take_back(&mut self) {
+        let has_new = |member: usize| self.of[member].iter().any(|partition| self.before[*partition] != Some(member));
+        let has_new: Vec<_> = (0..self.of.len()).map(has_new).collect();
         let mut is_changed = true;
         while std::mem::take(&mut is_changed) {
             for partition in 0..self.owners.len() {
@@ -274,8 +276,8 @@ impl Shares {
                 let Some(before) = self.before[partition].filter(|before| *before != now) else { continue };
                 // The member that had it has less, or has something new that it can give in exchange.
                 let is_wanted = |other: &usize| self.takers[self.topic_of[*other]].binary_search(&now).is_ok();
-                let exchange =
-                    self.of[before].iter().find(|other| self.before[**other] != Some(before) && is_wanted(other)).copied();
+                let offered = if has_new[before] { &self.of[before][..] } else { &[] };
+                let exchange = offered.iter().find(|other| self.before[**other] != Some(before) && is_wanted(other)).copied();
                 if self.of[before].len() < self.of[now].len() {
                     self.move_to(partition, before);
                 } else if let Some(other) = exchange {

@@ -339,3 +339,13 @@ fn a_partition_has_one_owner_whoever_comes_and_goes() {
     }
     println!("figure: groups beside a model: {count} seeds, in which partitions got an owner {moves} times");
 }
+
+#[test]
+fn a_second_member_soon_gets_half_of_the_largest_topic() {
+    let mut members = [member("t"), member("t")];
+    members[0].partitions = partitions(&[("t", 100_000)], &members);
+    let start = std::time::Instant::now();
+    let owners = Assignor::CooperativeSticky.assign(&members, &members[0].partitions).unwrap();
+    assert_eq!(owners.iter().sum::<usize>(), 50_000);
+    assert!(start.elapsed() < Duration::from_secs(10));
+}
