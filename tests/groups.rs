@@ -1108,3 +1108,22 @@ fn a_commit_that_waits_for_many_partitions_is_stored_at_once() {
     });
     assert_eq!(changes[0], changes[1]);
 }
+
+#[test]
+fn a_position_that_cannot_be_committed_wakes_nobody() {
+    struct Flag(AtomicBool);
+    impl Wake for Flag {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+    let (world, flag) = (World::new(), Arc::new(Flag(AtomicBool::new(false))));
+    world.topic("t", 1);
+    let mut member = world.member("t").auto_commit_every(SECOND).build().unwrap();
+    member.poll(NOW).unwrap();
+    member.seek(("t", 0), 9).unwrap();
+    member.pause(("t", 0)).unwrap();
+    assert!(member.poll_recv(&mut Context::from_waker(&flag.clone().into())).is_pending());
+    world.pass(SECOND);
+    assert!(!flag.0.load(Ordering::Relaxed));
+}

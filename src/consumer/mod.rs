@@ -159,7 +159,7 @@ impl Consumer {
             if let Some(found) = self.look().transpose() {
                 return Some(found);
             }
-            if self.alarm < self.next_auto_commit && self.partitions.iter().any(Assigned::is_behind) {
+            if self.alarm < self.next_auto_commit && self.partitions.iter().any(|one| one.is_behind() && !one.is_cut()) {
                 // An automatic commit that falls due must not wait for the next record.
                 self.alarm = self.next_auto_commit;
                 let timer = self.options.broker.timer();
