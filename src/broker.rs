@@ -37,7 +37,7 @@ use std::collections::BTreeMap;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -268,6 +268,7 @@ impl BrokerOptions {
             shared,
             topics: Mutex::default(),
             released: Condvar::new(),
+            topics_left: AtomicUsize::new(0),
             has_unsure_topic: AtomicBool::new(false),
             is_retry_due: AtomicBool::new(false),
             closed: Watermark::default(),
@@ -336,6 +337,8 @@ struct Inner {
     topics: Mutex<Topics>,
     /// Notified when a name is no longer reserved.
     released: Condvar,
+    /// At least so many more topics can be created. 0: they have to be counted.
+    topics_left: AtomicUsize,
     /// The creation of a topic has failed. It may be there nevertheless, with a name that a power cut can take back.
     has_unsure_topic: AtomicBool,
     /// A topic could not be read for a group. The schedule has an entry to try it again.
@@ -774,12 +777,17 @@ impl Broker {
             bail!(AlreadyExists, "there is a topic {name}");
         }
         let mut reservation = self.reserve(name, topics);
-        let names = self.inner.shared.with_files(|| self.inner.directory.names())?;
-        if names.iter().any(|other| other == name) && self.inner.directory.open_directory(name).is_err() {
-            bail!(InvalidInput, "{name} is a file, and no topic");
-        }
-        if names.len() >= topics_max {
-            return Err(too_many_topics());
+        // The list of many topics takes longer than all the rest.
+        let is_free = self.inner.directory.open_read_only(name).is_err_and(|error| error.kind() == ErrorKind::NotFound);
+        if !is_free || self.inner.topics_left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_err() {
+            let names = self.inner.shared.with_files(|| self.inner.directory.names())?;
+            if names.iter().any(|other| other == name) && self.inner.directory.open_directory(name).is_err() {
+                bail!(InvalidInput, "{name} is a file, and no topic");
+            }
+            if names.len() >= topics_max {
+                return Err(too_many_topics());
+            }
+            self.inner.topics_left.store(Self::TOPICS_MAX.saturating_sub(names.len() + 1), Relaxed);
         }
         let topic = Topic::create(&*self.inner.directory, name, id, options, &self.inner.shared);
         let is_gone = || self.inner.directory.open_directory(name).is_err_and(|error| error.kind() == ErrorKind::NotFound);

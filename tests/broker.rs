@@ -1081,3 +1081,28 @@ fn the_directory_of_a_topic_is_no_broker() -> Result<()> {
     assert_eq!(kind(Broker::options().open_in(disk.root().open_directory("t")?)), ErrorKind::InvalidInput);
     Ok(())
 }
+
+#[test]
+fn a_new_topic_needs_no_list_of_the_others() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let broker = BrokerOptions::new().open_in(disk.root())?;
+    broker.create_topic("first", TopicOptions::new())?;
+    let lists = disk.count(Operation::List);
+    broker.create_topic("second", TopicOptions::new())?;
+    assert_eq!(disk.count(Operation::List), lists);
+    disk.root().create("file")?;
+    assert_eq!(broker.create_topic("file", TopicOptions::new()).unwrap_err().kind(), ErrorKind::InvalidInput);
+    Ok(())
+}
+
+#[test]
+fn a_broker_takes_topics_up_to_its_limit() -> Result<()> {
+    let root = SimDisk::new(1).root();
+    let broker = BrokerOptions::new().open_in(root.clone())?;
+    (3..Broker::TOPICS_MAX).try_for_each(|number| root.create_directory(&number.to_string()).map(drop))?;
+    let create = |name| broker.create_topic(name, TopicOptions::new()).map(drop);
+    ["a", "b", "c"].into_iter().try_for_each(create)?;
+    assert_eq!(create("d").unwrap_err().kind(), ErrorKind::TooLarge);
+    broker.delete_topic("a")?;
+    create("d")
+}
