@@ -250,8 +250,8 @@ impl fmt::Debug for Partitioner {
 /// Sends records to topics. Clones share their batches.
 ///
 /// The records of one producer for one partition are stored in the order in which they were sent. Dropping a producer writes its lingering
-/// records, but cannot report errors. [`Producer::close`] does both. Dropping never blocks: if a limit of the broker is
-/// reached, the background thread writes them later. So call `close` before the process ends.
+/// records, but cannot report errors. [`Producer::close`] does both. If a limit of the broker is reached, the background
+/// thread writes them later. So call `close` before the process ends. Only with [`Maintenance::Manual`] can dropping wait for the disk.
 ///
 #[doc = example!(topic)]
 /// let producer = broker.producer().build()?;

@@ -363,7 +363,8 @@ impl ConsumerOptions {
 
         /// Limits the size of the records that a poll returns, in bytes.
         ///
-        /// The default is 50 MiB. A poll returns its first record even if that is larger.
+        /// The default is 50 MiB. A poll returns its first record even if that is larger. Besides, the consumer keeps what it has read
+        /// ahead: for each partition about 128 KiB, or one batch if that is larger.
         ///
         #[doc = setter_example!(orders)]
         /// let mut consumer = broker.consumer().assign([("orders", 0)]).poll_bytes_max(1).build()?;

@@ -338,7 +338,7 @@ impl Partition {
     /// Whether a reader at `level` finds a record at `offset` or later.
     ///
     /// If not, the partition keeps `waker`, and calls it when the answer may have changed. It also calls it when the log is truncated,
-    /// reopened or closed.
+    /// reopened or closed. For a wait that can be cancelled, use [`Reader::readable`].
     ///
     #[doc = example!(abc)]
     /// let waker = std::task::Waker::noop(); // in a future: `context.waker()`
