@@ -1106,3 +1106,22 @@ fn a_broker_takes_topics_up_to_its_limit() -> Result<()> {
     broker.delete_topic("a")?;
     create("d")
 }
+
+#[test]
+fn a_broker_in_memory_stays_fast_when_its_files_grow() -> Result<()> {
+    let broker = BrokerOptions::new().maintenance(Maintenance::Manual).seed(1).open_in_memory()?;
+    let log = broker.create_topic("t", TopicOptions::new().durability(Durability::Written))?.partition(0)?;
+    let append = |len, count| {
+        let (start, value) = (std::time::Instant::now(), vec![7; len]);
+        (0..count).for_each(|_| assert!(log.append([Record::new(&value)]).wait().is_ok()));
+        start.elapsed()
+    };
+    let best_time = || (0..10).map(|_| append(10, 100)).min().unwrap();
+    let small = best_time();
+    append(1_000_000, 20);
+    let unsynced = best_time();
+    log.flush().wait()?;
+    let synced = best_time();
+    assert!(unsynced.max(synced) < 10 * small, "{small:?} in a small file, {unsynced:?} and {synced:?} in a large one");
+    Ok(())
+}
