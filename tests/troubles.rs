@@ -481,7 +481,7 @@ fn root_gives_away_no_directory_that_a_link_leads_to() -> Result<()> {
                 let _ = fs::remove_dir(&new).and_then(|()| std::os::unix::fs::symlink(&victim, &new));
             }
         });
-        for _ in 0..size(2_000, 5_000, 100_000) {
+        for _ in 0..size(500, 5_000, 100_000) {
             let _ = (directory.create_directory("new"), fs::remove_file(&new), fs::remove_dir(&new));
         }
         is_over.store(true, Relaxed);
@@ -716,7 +716,7 @@ fn no_record_is_acknowledged_behind_pages_that_the_system_has_dropped() -> Resul
 fn records_that_a_killed_recovery_has_removed_stay_away() -> Result<()> {
     // The end of a file is removed, or a whole file as well.
     for (removed, new, len, is_synced) in [("xxx", "b", 144, false), ("xxxxx", "bcd", 900, true)] {
-        for seed in 0..300 {
+        for seed in 0..size(60, 300, 300) {
             let disk = SimDisk::new(seed);
             let log = small_files().open_in(disk.root())?;
             write_letters(&log, "a", len).and_then(|()| log.flush().wait())?;

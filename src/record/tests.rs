@@ -237,7 +237,8 @@ fn runs_are_decoded_like_other_records() {
         put(&mut overflowed, LAST_OFFSET_DELTA, 64_u32.to_be_bytes());
         compare(&overflowed);
         // From record 64 on, the offset has two bytes. In record 128, its first byte begins again.
-        for at in [20, 64, 128].into_iter().flat_map(|index| start_of(index)..start_of(index + 1)) {
+        let places = [20, 64, 128].into_iter().flat_map(|index| start_of(index)..start_of(index + 1));
+        for at in places.step_by(crate::test_size(5, 1, 1) as usize) {
             for bit in [1, 2, 0x80] {
                 let mut changed = batch.clone();
                 changed[at] ^= bit;
