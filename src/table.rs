@@ -49,6 +49,8 @@ struct Part {
     values: HashMap<Bytes, (u64, Bytes)>,
     /// The start of the log when the records before it were last removed.
     start: u64,
+    /// The count of truncations when the reader began.
+    truncations: u64,
 }
 
 impl Table {
@@ -144,7 +146,8 @@ impl Table {
 impl Part {
     fn new(log: Partition) -> Self {
         let start = log.log_start_offset();
-        Self { reader: log.read(start), log, values: HashMap::new(), start }
+        let reader = log.read(start);
+        Self { truncations: reader.truncations, reader, log, values: HashMap::new(), start }
     }
 
     fn update(&mut self) -> Result<()> {
@@ -154,7 +157,7 @@ impl Part {
             match self.reader.next_before(end) {
                 // Compaction may have removed a record for a later one, which is needed then.
                 Ok(None) if self.log.replaced_to() > end => end = self.log.replaced_to(),
-                Ok(None) => break,
+                Ok(None) if self.reader.truncations == self.truncations => break,
                 Ok(Some(records)) => {
                     for record in &records {
                         match record.key() {
@@ -164,12 +167,13 @@ impl Part {
                         }
                     }
                 }
-                // Tombstones or other records were removed before this table has seen them, or the log was truncated.
-                Err(error) if error.kind() == ErrorKind::OutOfRange => {
+                Err(error) if error.kind() != ErrorKind::OutOfRange => return Err(error),
+                // Tombstones or other records were removed before this table has seen them, or the log was truncated. A cut ahead of
+                // the reader counts, too: it may have taken a record for which compaction has removed earlier ones.
+                Ok(None) | Err(_) => {
                     *self = Self::new(self.log.clone());
                     (start, end) = (self.start, self.log.log_end_offset());
                 }
-                Err(error) => return Err(error),
             }
         }
         if start > self.start {

@@ -249,6 +249,22 @@ fn a_table_that_has_missed_a_tombstone_is_right() {
     assert!(table.is_empty(), "{table:?}");
 }
 
+/// Compaction removes the tombstone for a later value, and a truncation removes that value.
+#[test]
+fn a_truncation_leaves_no_deleted_key_in_a_table() {
+    let (_broker, topic) = broker(&clock(), 1);
+    let log = topic.partition(0).unwrap();
+    log.append([Record::new("1").key("a")]).wait().unwrap();
+    let mut table = Table::open(&topic).unwrap();
+    log.append([Record::tombstone().key("a")]).wait().unwrap();
+    log.append([Record::new("2").key("a")]).wait().unwrap();
+    fill(&log);
+    log.maintain().unwrap();
+    assert_eq!(log.truncate(2).unwrap(), 2);
+    table.update().unwrap();
+    assert_eq!(table.latest("a"), None);
+}
+
 #[test]
 fn a_table_has_what_was_acknowledged() {
     for seed in 0..support::size(4, 20, 200) {

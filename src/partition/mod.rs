@@ -540,7 +540,7 @@ impl Partition {
     /// [`Consumer::seek`](crate::Consumer::seek) and a commit.
     ///
     /// What [compaction](crate::Compaction) has removed does not come back. So a key can be left without any value, and the new end can be far
-    /// before `from`.
+    /// before `from`. A reader that has not seen the removed records may keep an older value: a [`Table`](crate::Table) begins again.
     ///
     #[doc = example!(abc)]
     /// assert_eq!(log.truncate(1)?, 1);
