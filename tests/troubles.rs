@@ -568,6 +568,19 @@ fn six_files() -> Result<SimDisk> {
 }
 
 #[test]
+fn verify_does_not_list_the_directory_for_each_file() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let log = small_files().open_in(disk.root())?;
+    fill(&log, 300)?;
+    log.maintain()?;
+    let before = disk.count(Operation::List);
+    assert_eq!(log.verify()?, []);
+    let count = disk.count(Operation::List) - before;
+    assert!(count <= 3, "{count} times");
+    Ok(())
+}
+
+#[test]
 fn records_before_a_cut_or_missing_file_can_be_read() -> Result<()> {
     let (cut, missing) = (six_files()?, six_files()?);
     cut.root().open(SECOND_FILE)?.truncate(3000)?;

@@ -11,6 +11,7 @@ use crate::record::{BatchRef, FRAME_LEN, TopicPartition, empty_batch};
 use crate::schedule::{self, Maintenance};
 use crate::segment::{Damage, Frames, HEADER_LEN, Name, Rest, Segment};
 use crate::{ErrorKind, Result};
+use std::cmp::Reverse;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -156,8 +157,8 @@ impl Survey<'_> {
     fn read(&mut self, directory: &Arc<dyn Directory>) -> Result<()> {
         // The sequence and the first offset of the last segment.
         let mut last = None;
+        let mut names = Vec::new();
         loop {
-            // A writer may create, rename and remove files meanwhile. So the directory is read again for each segment.
             let state = StateFile::read(directory.clone())?;
             let limit = state.get().cut_at.into_iter().chain(self.end).min().unwrap_or(u64::MAX);
             let log_start = state.get().log_start.min(limit);
@@ -165,7 +166,14 @@ impl Survey<'_> {
             if last.is_none() {
                 self.start = log_start;
             }
-            let Some(name) = next_name(directory, last, limit)?.filter(|_| self.next_offset < limit) else {
+            let mut name = next_name(&mut names, last, limit);
+            if !name.is_some_and(|name| name.is_complete() && name.order().1 == self.next_offset) {
+                // A writer may create, rename and remove files meanwhile. So the list is good only while complete files follow without a gap.
+                names = directory.names()?.iter().filter_map(|name| Name::parse(name)).collect();
+                names.sort_unstable_by_key(|name| Reverse(name.order()));
+                name = next_name(&mut names, last, limit);
+            }
+            let Some(name) = name.filter(|_| self.next_offset < limit) else {
                 return self.finish(&state, limit, last);
             };
             // Without a file, it has another name now, or is deleted.
@@ -265,9 +273,8 @@ impl Survey<'_> {
     }
 }
 
-/// The segment that follows on the last one, in a log that ends at `limit`.
-fn next_name(directory: &Arc<dyn Directory>, last: Option<(u64, u64)>, limit: u64) -> Result<Option<Name>> {
-    let names = directory.names()?;
+/// Takes names from the end of `names`, up to the segment that follows on the last one in a log that ends at `limit`.
+fn next_name(names: &mut Vec<Name>, last: Option<(u64, u64)>, limit: u64) -> Option<Name> {
     let follows = |name: &Name| match (*name, last) {
         // An unfinished truncation has left it. The file in which the log ends may be a tail already, and would come later.
         (Name::Complete(base_offset) | Name::Merged(base_offset, _), _) if base_offset >= limit => false,
@@ -275,7 +282,7 @@ fn next_name(directory: &Arc<dyn Directory>, last: Option<(u64, u64)>, limit: u6
         (Name::Complete(base_offset) | Name::Merged(base_offset, _), Some((_, last))) => base_offset > last,
         (Name::New(sequence) | Name::Tail(sequence), Some((last, _))) => sequence > last,
     };
-    Ok(names.iter().filter_map(|name| Name::parse(name)).filter(follows).min_by_key(|name| name.order()))
+    std::iter::from_fn(|| names.pop()).find(follows)
 }
 
 /// A new log that gets the good batches of a damaged one. Each of its files has what was in one file before.
