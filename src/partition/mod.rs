@@ -774,7 +774,7 @@ impl Partition {
     pub fn stats(&self) -> Result<PartitionStats> {
         let inner = &*self.inner;
         let look = || inner.refresh().and_then(|()| inner.all_facts().into_iter().collect::<Result<Vec<_>>>());
-        let facts = self.look_beside_changes(|| inner.look_again(look))?;
+        let facts = self.look_beside_changes(look)?;
         // A writer cannot open a damaged log.
         if self.is_read_only() {
             inner.upkeep.lock().damage.clone().map_or(Ok(()), Err)?;

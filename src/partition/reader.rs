@@ -101,19 +101,23 @@ impl Partition {
     pub fn offset_for_time(&self, timestamp: Timestamp) -> Result<Option<u64>> {
         self.look_beside_changes(|| {
             let start = self.log_start_offset();
-            self.inner.look_again(|| self.inner.refresh().and_then(|()| self.find_time(start, timestamp)))
+            self.inner.refresh().and_then(|()| self.find_time(start, timestamp))
         })
     }
 
-    /// Calls `look` again if it has not found records that were deleted or truncated meanwhile.
+    /// Calls `look` again if it has not found records that were deleted, truncated or compacted meanwhile.
     pub(super) fn look_beside_changes<T>(&self, look: impl Fn() -> Result<T>) -> Result<T> {
         self.check_process()?;
+        let inner = &*self.inner;
         // A deletion moves the start first, and forgets the segments afterwards.
-        let changes = || (self.truncations(), self.inner.start(), self.inner.segments.lock().keys().next().copied());
+        let first = || inner.segments.lock().keys().next().copied();
+        let changes = || (self.truncations(), inner.start(), first(), inner.purges.load(Ordering::Acquire));
         loop {
             let before = changes();
-            match look() {
-                Err(error) if [ErrorKind::OutOfRange, ErrorKind::Corrupt].contains(&error.kind()) && changes() != before => {}
+            // A process that only reads may see a change in the files before it has heard of it.
+            let has_changed = || inner.refresh().is_ok() && changes() != before;
+            match inner.look_again(&look) {
+                Err(error) if [ErrorKind::OutOfRange, ErrorKind::Corrupt].contains(&error.kind()) && has_changed() => {}
                 result => return result,
             }
         }
@@ -553,7 +557,8 @@ impl Inner {
 mod tests {
     use super::*;
     use crate::disk::{Fault, Operation, SimDisk};
-    use crate::{Maintenance, Record};
+    use crate::{Clock, Compaction, Maintenance, Record};
+    use std::time::Duration;
 
     #[test]
     fn the_largest_offset_is_not_readable() -> Result<()> {
@@ -579,6 +584,37 @@ mod tests {
         });
         assert_eq!((result.unwrap_err().kind(), looks), (ErrorKind::NotFound, 5));
         Ok(())
+    }
+
+    /// The steps of `last_record`, with a truncation between them.
+    #[test]
+    fn a_lookup_in_another_process_begins_again_after_a_truncation() -> Result<()> {
+        let (disk, options) = (SimDisk::new(1), Partition::options().maintenance(Maintenance::Manual));
+        let (log, beside) = (options.clone().open_in(disk.root())?, options.open_with(disk.root(), None)?);
+        log.append([Record::new("a")]).wait()?;
+        log.append([Record::new("b")]).wait()?;
+        assert_eq!(beside.log_end_offset(), 2);
+        let (_, last) = beside.look_beside_changes(|| {
+            let end = beside.log_end_offset();
+            log.truncate(1)?;
+            beside.inner.batch_at(end - 1)
+        })?;
+        assert_eq!(last, 0);
+        Ok(())
+    }
+
+    /// The reader of `offset_for_time` has passed some records when the tombstone goes.
+    #[test]
+    fn a_lookup_begins_again_after_a_purge() -> Result<()> {
+        let (clock, hour) = (Clock::manual(Timestamp::default()), Duration::from_secs(3600));
+        let options = Partition::options().segment_bytes_max(4096).maintenance(Maintenance::Manual);
+        let log = options.clock(clock.clone()).compaction(Compaction::ByKey(hour)).open_in(SimDisk::new(1).root())?;
+        for key in ["a", "b", "c"] {
+            log.append([Record::new(&[0; 3000]).key(key), Record::tombstone().key("d")]).wait()?;
+        }
+        log.maintain()?;
+        clock.advance(2 * hour);
+        log.look_beside_changes(|| log.read(0).try_for_each(|records| records.and_then(|_| log.maintain())))
     }
 
     /// The reader has the lost record in its memory, and another one gets its offset.
