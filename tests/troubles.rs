@@ -793,3 +793,17 @@ fn a_missing_first_file_does_not_stop_readers_at_the_end() -> Result<()> {
     assert_eq!(log.stats().unwrap_err().kind(), ErrorKind::Corrupt);
     Ok(())
 }
+
+#[test]
+fn another_process_takes_no_truncation_for_damage() -> Result<()> {
+    let path = TempDir::new();
+    let (log, beside) = (small_files().open(&path)?, Partition::open_read_only(&path)?);
+    fill(&log, 205)?;
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| (0..200).try_for_each(|_| fill(&log, 1).and_then(|()| log.truncate(205).map(drop))));
+        while !writer.is_finished() {
+            assert_eq!(beside.verify()?, []);
+        }
+        writer.join().unwrap()
+    })
+}

@@ -6,7 +6,7 @@
 use crate::disk::{Directory, RealDirectory, Window};
 use crate::error::unless;
 use crate::partition::state::StateFile;
-use crate::partition::{Inner, Partition};
+use crate::partition::{Inner, Partition, REFRESHES_MAX};
 use crate::record::{BatchRef, FRAME_LEN, TopicPartition, empty_batch};
 use crate::schedule::{self, Maintenance};
 use crate::segment::{Damage, Frames, HEADER_LEN, Name, Rest, Segment};
@@ -53,10 +53,18 @@ impl Partition {
             Ok(damage)
         };
         let mut damage = look()?;
-        if !damage.is_empty() {
+        for _ in 0..if damage.is_empty() { 0 } else { REFRESHES_MAX } {
+            let before = inner.turn().state.get();
             // Files may have got other names meanwhile. Only what is found again is damage.
             let again = look()?;
             damage.retain(|damage| again.iter().any(|other| other.offset == damage.offset));
+            inner.refresh()?;
+            let after = inner.turn().state.get();
+            // A truncation or a compaction may have hit the same offset each time. The retention, which changes the state too, cannot.
+            let may_be_compacted = after != before && after.log_start == before.log_start;
+            if damage.is_empty() || after.truncations == before.truncations && !may_be_compacted {
+                break;
+            }
         }
         if !damage.is_empty() && inner.has_failed() {
             // The files may lack records that the partition still knows.
