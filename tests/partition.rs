@@ -227,7 +227,7 @@ fn a_reader_can_wait_for_records() {
     let follow = |log: Partition| {
         std::thread::spawn(move || {
             let mut reader = log.read(0);
-            while reader.position() < 100 {
+            while reader.next_offset() < 100 {
                 assert_eq!(reader.readable().wait_timeout(Duration::from_secs(20)).unwrap(), Some(()));
                 reader.next().expect("there are records").unwrap();
             }

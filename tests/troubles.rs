@@ -588,7 +588,7 @@ fn records_before_a_cut_or_missing_file_can_be_read() -> Result<()> {
     for (disk, good) in [(cut, 17), (missing, 10)] {
         let mut reader = small_files().open_in(disk.root())?.read(0);
         let error = reader.find_map(Result::err).map(|error| error.kind());
-        assert_eq!((reader.position(), error), (good, Some(ErrorKind::Corrupt)));
+        assert_eq!((reader.next_offset(), error), (good, Some(ErrorKind::Corrupt)));
     }
     Ok(())
 }

@@ -155,7 +155,7 @@ impl Assigned {
                     return Ok(true);
                 }
                 Ok(None) => {
-                    self.position = Reader::position(reader);
+                    self.position = reader.next_offset();
                     let is_readable = log.poll_readable(self.position, options.read_level, &self.signal.clone().into())?;
                     // A truncation that came before has called nobody.
                     self.is_idle = !is_readable && !self.is_cut();

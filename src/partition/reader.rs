@@ -163,7 +163,7 @@ impl Partition {
 /// let records = reader.next().expect("there is a record at offset 1")?;
 /// assert_eq!(records.iter().map(|record| record.value()).collect::<Vec<_>>(), [b"b"]);
 /// assert!(reader.next().is_none());
-/// assert_eq!(reader.position(), 2);
+/// assert_eq!(reader.next_offset(), 2);
 /// # std::fs::remove_dir_all(&directory)?;
 /// # Ok::<(), annals::Error>(())
 /// ```
@@ -213,9 +213,10 @@ impl Reader {
     #[doc = example!(abc)]
     /// let mut reader = log.read(0);
     /// while reader.next().transpose()?.is_some() {}
-    /// assert_eq!(reader.position(), 3);
+    /// assert_eq!(reader.next_offset(), 3);
     #[doc = example!(end)]
-    pub fn position(&self) -> u64 {
+    #[doc(alias = "position")]
+    pub fn next_offset(&self) -> u64 {
         self.position
     }
 

@@ -244,7 +244,7 @@ impl Consumption<'_> {
 
     fn print(&mut self, source: &mut Source, records: &Records) -> Outcome {
         let separator = self.options.key_separator.as_deref().unwrap_or("\t");
-        source.next_offset = source.reader.position();
+        source.next_offset = source.reader.next_offset();
         for record in records {
             if self.left == 0 {
                 source.next_offset = record.offset();
