@@ -6,7 +6,9 @@
 //! Only user code is counted, on x86-64 and by valgrind. There is no background thread, and a workload ends before anything is synced.
 
 use annals::disk::RealDirectory;
-use annals::{Broker, BrokerOptions, Durability, Maintenance, Partition, Producer, Record, Topic, TopicOptions, TopicPartition};
+use annals::{
+    Broker, BrokerOptions, Durability, Maintenance, Partition, Producer, Record, Timestamp, Topic, TopicOptions, TopicPartition,
+};
 use std::error::Error;
 use std::fmt::Write;
 use std::hint::black_box;
@@ -138,7 +140,11 @@ fn run(workload: &str, directory: &Path) -> Result<()> {
         }
         "poll" => {
             let (broker, topic, producer) = open_broker(directory, Duration::from_secs(3600))?;
-            send(&producer, &topic)?;
+            // Not by the clock: records of one time are decoded faster, so the count would depend on the speed of the machine.
+            for number in 0..RECORDS as i64 {
+                producer.send(&topic, record().timestamp(Timestamp::from_millis(number / 1000)))?;
+            }
+            producer.flush().wait()?;
             let mut consumer = broker.consumer().assign([TopicPartition { topic: "bench".into(), partition: 0 }]).build()?;
             measured(|| {
                 let (mut count, mut bytes) = (0, 0);
