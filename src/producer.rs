@@ -226,7 +226,7 @@ impl Partitioner {
     }
 
     /// `None`: any partition will do.
-    #[inline]
+    #[inline(always)]
     fn partition_of(&self, topic: &Topic, record: &Record<'_>) -> Option<u32> {
         match (self, record.key) {
             (Self::Custom(rule), _) => rule(topic, record),
@@ -310,7 +310,7 @@ impl Producer {
     /// - `Corrupt`, `Unsupported`: the partition cannot be opened.
     /// - `NoSpace`, `Poisoned`, `Io`, `Closed`: as for [`Partition::append`].
     /// - any kind: an earlier record for this partition has failed, and `flush` has not reported it yet. No record can overtake it.
-    #[inline]
+    #[inline(always)]
     pub fn send(&self, topic: &Topic, record: Record<'_>) -> Result<Receipt> {
         self.send_any(topic, None, &record)
     }
@@ -325,17 +325,19 @@ impl Producer {
     ///
     /// # Errors
     /// As for [`send`](Self::send).
-    #[inline]
+    #[inline(always)]
     pub fn send_to(&self, topic: &Topic, partition: u32, record: Record<'_>) -> Result<Receipt> {
         self.send_any(topic, Some(partition), &record)
     }
 
-    #[inline]
+    /// Most callers know whether there are a key and headers. Inlined there, this takes a hundred instructions less. Closures
+    /// would not be inlined. In a debug build, it would only take longer to compile.
+    #[cfg_attr(not(debug_assertions), inline(always))]
     fn send_any(&self, topic: &Topic, partition: Option<u32>, record: &Record<'_>) -> Result<Receipt> {
         let Inner { options, partitions } = &*self.inner;
         options.broker.check()?;
         // Called without a lock, because it may be a user's code.
-        let partition = partition.or_else(|| options.partitioner.partition_of(topic, record));
+        let partition = if partition.is_some() { partition } else { options.partitioner.partition_of(topic, record) };
         let mut partitions = partitions.lock();
         let Partitions { topics, share, random, .. } = &mut *partitions;
         let key = topic.name().as_ptr().addr();
@@ -343,7 +345,10 @@ impl Producer {
             Some(batches) => batches,
             None => topics.entry(key).or_default(),
         };
-        let partition = partition.unwrap_or_else(|| batches.next_sticky(topic, record, options.batch_bytes, random));
+        let partition = match partition {
+            Some(partition) => partition,
+            None => batches.next_sticky(topic, record, options.batch_bytes, random),
+        };
         let (open, share) = match batches.open.get(partition as usize) {
             Some(Some(open)) if !open.is_over() => match open.try_push(record, options.batch_bytes.min(*share)) {
                 Some(receipt) => return Ok(receipt),
@@ -445,7 +450,7 @@ impl Partitions {
 
 impl TopicBatches {
     /// The partition of a record that can go to any.
-    #[inline]
+    #[inline(always)]
     fn next_sticky(&mut self, topic: &Topic, record: &Record<'_>, batch_bytes: usize, random: &mut Rng) -> u32 {
         let count = topic.partition_count();
         // What is known may be left from a topic that is gone.
@@ -608,18 +613,20 @@ impl OpenBatch {
     }
 
     /// Whether the partition was closed or deleted, and all errors were reported.
-    #[inline]
+    #[inline(always)]
     fn is_over(&self) -> bool {
+        self.log.is_closed() && self.has_reported_all()
+    }
+
+    #[cold]
+    fn has_reported_all(&self) -> bool {
         let is_idle = |state: &State| state.sent.is_none() && state.on_its_way.is_none() && state.error.unreported.is_none();
-        if !self.log.is_closed() {
-            return false;
-        }
         self.log.wait_for_close();
         self.state.try_lock().is_some_and(|mut state| !self.note_cut(&mut state) && is_idle(&state))
     }
 
     /// Adds a small record to others that linger, if nothing else is due. This never waits, so the caller may hold the producer's lock.
-    #[inline]
+    #[inline(always)]
     fn try_push(&self, record: &Record<'_>, batch_bytes: usize) -> Option<Receipt> {
         let lacks_key = || record.key.is_none() && self.log.needs_keys();
         if self.options.linger.is_zero() || self.log.is_replicated() || record.bytes_len() > SMALL_RECORD_LEN || lacks_key() {
