@@ -800,7 +800,8 @@ fn another_process_takes_no_truncation_for_damage() -> Result<()> {
     let (log, beside) = (small_files().open(&path)?, Partition::open_read_only(&path)?);
     fill(&log, 205)?;
     std::thread::scope(|scope| {
-        let writer = scope.spawn(|| (0..200).try_for_each(|_| fill(&log, 1).and_then(|()| log.truncate(205).map(drop))));
+        let writer =
+            scope.spawn(|| (0..size(50, 200, 2000)).try_for_each(|_| fill(&log, 1).and_then(|()| log.truncate(205).map(drop))));
         while !writer.is_finished() {
             assert_eq!(beside.verify()?, []);
         }

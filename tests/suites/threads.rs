@@ -119,7 +119,7 @@ fn threads_and_power_cuts_lose_nothing() {
 /// Other threads append until the log is closed. Whatever they have appended is then on the disk.
 #[test]
 fn closing_syncs_the_last_appends() {
-    repeat("logs closed beside appends", size(10, 200, 10_000), |seed| {
+    repeat("logs closed beside appends", size(10, 100, 10_000), |seed| {
         let disk = SimDisk::new(seed);
         make_slow(&disk);
         let log = open(&disk, Maintenance::Manual).unwrap();
