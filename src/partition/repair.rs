@@ -39,30 +39,21 @@ impl Partition {
     /// call [`Partition::reopen`] first. Damage is no error.
     pub fn verify(&self) -> Result<Vec<Damage>> {
         let inner = &*self.inner;
-        let look = || -> Result<_> {
-            inner.check_open()?;
-            inner.refresh()?;
-            let truncations = self.truncations();
-            let mut damage = inner.shared.with_files(|| {
-                let mut survey = Survey { end: inner.sound_end()?, ..Survey::default() };
-                survey.read(&inner.directory).map(|()| survey.damage)
-            })?;
-            // What was truncated meanwhile is not missing. A process that only reads does not know where the log was cut.
-            let cut = inner.cuts.read().since(truncations).filter(|_| inner.shared.lock.is_some());
-            damage.retain(|damage| cut.is_none_or(|cut| damage.offset < cut));
-            Ok(damage)
-        };
-        let mut damage = look()?;
-        for _ in 0..if damage.is_empty() { 0 } else { REFRESHES_MAX } {
+        let mut damage = inner.find_damage()?;
+        // Files that change while they are read can look damaged. Only what is found again is damage.
+        for _ in 0..REFRESHES_MAX {
+            if damage.is_empty() {
+                break;
+            }
             let before = inner.turn().state.get();
-            // Files may have got other names meanwhile. Only what is found again is damage.
-            let again = look()?;
+            let again = inner.find_damage()?;
             damage.retain(|damage| again.iter().any(|other| other.offset == damage.offset));
             inner.refresh()?;
             let after = inner.turn().state.get();
-            // A truncation or a compaction may have hit the same offset each time. The retention, which changes the state too, cannot.
-            let may_be_compacted = after != before && after.log_start == before.log_start;
-            if damage.is_empty() || after.truncations == before.truncations && !may_be_compacted {
+            // A truncation or a compaction may have hit the same offset each time. A deletion cannot.
+            let was_only_deleted =
+                after.log_start > before.log_start && after.truncations == before.truncations && after.compacted_to == 0;
+            if after == before || was_only_deleted {
                 break;
             }
         }
@@ -129,6 +120,21 @@ fn repair(from: Arc<dyn Directory>, to: Arc<dyn Directory>) -> Result<Vec<Range<
 }
 
 impl Inner {
+    /// Reads all files once.
+    fn find_damage(&self) -> Result<Vec<Damage>> {
+        self.check_open()?;
+        self.refresh()?;
+        let truncations = self.cuts.read().count;
+        let mut damage = self.shared.with_files(|| {
+            let mut survey = Survey { end: self.sound_end()?, ..Survey::default() };
+            survey.read(&self.directory).map(|()| survey.damage)
+        })?;
+        // What was truncated meanwhile is not missing. A process that only reads does not know where the log was cut.
+        let cut = self.cuts.read().since(truncations).filter(|_| self.shared.lock.is_some());
+        damage.retain(|damage| cut.is_none_or(|cut| damage.offset < cut));
+        Ok(damage)
+    }
+
     /// The end of the log, or `None` if it ends before damage.
     fn sound_end(&self) -> Result<Option<u64>> {
         let upkeep = self.turn();
