@@ -568,8 +568,10 @@ impl From<(&Topic, u32)> for TopicPartition {
 /// Reads the file `topic`. Returns the directory of the topic, its id and its settings.
 fn read(parent: &dyn Directory, name: &str) -> Result<(Arc<dyn Directory>, u128, TopicOptions)> {
     let directory = parent.open_directory(name)?;
+    // If the file is there now, another process has just deleted the topic, and created it again.
+    let lacks_file = |names: Vec<String>| names.iter().any(|name| name == "0") && names.iter().all(|name| name != FILE);
     let (id, options) = match read_file(&*directory) {
-        Err(error) if error.kind() == ErrorKind::NotFound && directory.names()?.iter().any(|name| name == "0") => {
+        Err(error) if error.kind() == ErrorKind::NotFound && lacks_file(directory.names()?) => {
             bail!(Corrupt, "topic {name} is damaged: {error}");
         }
         settings => settings?,
