@@ -984,12 +984,12 @@ impl Inner {
             let facts = |(base_offset, slot): (&u64, &Slot)| (*base_offset, slot.name, slot.facts);
             let known: Vec<_> = self.segments.lock().iter().filter(|_| old == new).map(facts).collect();
             // The writer may have renamed or removed a file.
-            let Some(()) = unless(ErrorKind::NotFound, self.recover(&mut upkeep, &mut writer))? else { continue };
-            if self.is_same_topic.get().is_some_and(|is_same_topic| !is_same_topic()) {
-                writer.close(&self.shared);
-                self.stop(error!(Closed, "the topic was deleted"));
-                return self.check();
-            }
+            let Some(()) = unless(ErrorKind::NotFound, self.recover(&mut upkeep, &mut writer))? else {
+                // If the topic was deleted, there is no directory any more.
+                self.directory.names()?;
+                continue;
+            };
+            self.check_topic().inspect_err(|_| writer.close(&self.shared))?;
             for (base_offset, name, facts) in known.into_iter().filter(|(_, name, _)| name.is_complete()) {
                 if let Some(slot) = self.segments.lock().get_mut(&base_offset).filter(|slot| slot.name == name) {
                     slot.facts = facts;
@@ -1002,9 +1002,16 @@ impl Inner {
                 return Ok(());
             }
         }
-        // If the topic was deleted, there is no directory any more.
-        self.directory.names()?;
         Err(error!(Conflict, "the files of the partition change too fast for a reader: try again"))
+    }
+
+    /// Fails if another process has deleted the topic. Files that were opened before this call may belong to a new topic of its name.
+    fn check_topic(&self) -> Result<()> {
+        if self.is_same_topic.get().is_none_or(|is_same_topic| is_same_topic()) {
+            return Ok(());
+        }
+        self.stop(error!(Closed, "the topic was deleted"));
+        self.check()
     }
 
     /// Calls `look` again if a file seems to be missing or damaged, because another process may have renamed or removed it meanwhile. Then its

@@ -487,6 +487,7 @@ impl Inner {
             // A disk that takes no more writes can often still be read.
             let file = unless(ErrorKind::ReadOnly, self.open_file(slot.name))?;
             let file = file.map_or_else(|| self.directory.open_read_only(&slot.name.to_string()), Ok)?;
+            self.check_topic()?;
             let segment = Self::open_segment(file, slot.name)?;
             if !must_be_whole && next_base.is_some_and(|next_base| (offset + 1..next_base).contains(&segment.next_offset())) {
                 // The slot does not get it, so others find the damage.

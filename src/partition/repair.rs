@@ -129,6 +129,7 @@ impl Inner {
             let mut survey = Survey { end: self.sound_end()?, ..Survey::default() };
             survey.read(&self.directory).map(|()| survey.damage)
         })?;
+        self.check_topic()?;
         // What was truncated meanwhile is not missing. A process that only reads does not know where the log was cut.
         let cut = self.cuts.read().since(truncations).filter(|_| self.shared.lock.is_some());
         damage.retain(|damage| cut.is_none_or(|cut| damage.offset < cut));
