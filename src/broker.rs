@@ -256,7 +256,7 @@ impl BrokerOptions {
         self.open_with(Arc::new(directory), None)
     }
 
-    fn open_with(self, directory: Arc<dyn Directory>, lock: Option<Lock>) -> Result<Broker> {
+    pub(crate) fn open_with(self, directory: Arc<dyn Directory>, lock: Option<Lock>) -> Result<Broker> {
         if self.peers.is_some() && self.shared.limits.disk_bytes_max < u64::MAX {
             bail!(InvalidInput, "`disk_bytes_max` and `cluster` exclude each other: all brokers have to delete the same records");
         }

@@ -131,6 +131,8 @@ mod schedule;
 mod segment;
 pub mod streams;
 mod table;
+#[cfg(all(test, feature = "sim"))]
+mod tests;
 mod topic;
 mod wait;
 

@@ -5,7 +5,7 @@
 
 mod real;
 #[cfg(feature = "sim")]
-mod sim;
+pub(crate) mod sim;
 mod window;
 
 pub use real::{RealDirectory, WriteMode};

@@ -360,7 +360,7 @@ impl PartitionOptions {
         self.open_with(Arc::new(RealDirectory::open(path)?), None)
     }
 
-    pub(super) fn open_with(self, directory: Arc<dyn Directory>, lock: Option<Lock>) -> Result<Partition> {
+    pub(crate) fn open_with(self, directory: Arc<dyn Directory>, lock: Option<Lock>) -> Result<Partition> {
         let shared = Shared::start(self.shared, lock)?;
         Partition::open_shared(directory, TopicPartition::default(), self.settings, &shared)
     }

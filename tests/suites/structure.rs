@@ -86,7 +86,7 @@ fn imports_point_down() {
     let place = |module: &str| MODULES.iter().position(|other| *other == module);
     for (path, text) in files(&["src"]) {
         let module = path.iter().nth(1).unwrap().to_str().unwrap().trim_end_matches(".rs");
-        if ["lib", "bin"].contains(&module) {
+        if ["lib", "bin", "tests"].contains(&module) {
             continue;
         }
         let own = place(module).unwrap_or_else(|| panic!("{module} needs a place in MODULES"));

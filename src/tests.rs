@@ -1,0 +1,204 @@
+//! A process reads while another one changes the log. Two threads play them, and take turns between two operations of the disk.
+//!
+//! The seed decides when they do that. So each failure can be repeated, and no race is too short to be found.
+
+use crate::disk::{SimDisk, sim::BEFORE_OPERATION};
+use crate::error::unless;
+use crate::{
+    Broker, Clock, Compaction, Durability, ErrorKind, Maintenance, Partition, Record, Result, StartAt, Table, Timestamp,
+    TopicOptions,
+};
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use fastrand::Rng;
+use std::time::Duration;
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// From now on, this thread lets the other one run before some operations of the disk. When one thread ends, the other one goes on alone.
+fn take_turns(give: Sender<()>, take: Receiver<()>, mut random: Rng) {
+    let turn_len = 1 << random.u32(..8);
+    BEFORE_OPERATION.set(Some(Box::new(move || {
+        if random.u32(..turn_len) == 0 && give.send(()).is_ok() {
+            let _ = take.recv();
+        }
+    })));
+}
+
+/// Calls `write` and `read` twenty times each, in two threads that take turns.
+fn in_turns(
+    mut random: Rng,
+    mut write: impl FnMut(&mut Rng) -> Result<()> + Send,
+    mut read: impl FnMut(&mut Rng) -> Result<()> + Send,
+) -> Result<()> {
+    let ((to_writer, for_writer), (to_reader, for_reader), mut other) = (unbounded(), unbounded(), random.fork());
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(move || {
+            take_turns(to_reader, for_writer, random.fork());
+            (0..20).try_for_each(|_| write(&mut random))
+        });
+        let reader = scope.spawn(move || {
+            let _ = for_reader.recv();
+            take_turns(to_writer, for_reader, other.fork());
+            (0..20).try_for_each(|_| read(&mut other))
+        });
+        [writer, reader].into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|_| Err(error!(Io, "a thread panicked"))))
+    })
+}
+
+/// The time of each record is its offset, and its value tells the topic.
+fn append(log: &Partition, topic_id: u128, random: &mut Rng) -> Result<()> {
+    for _ in 0..random.u32(1..12) {
+        let (key, value) = ([random.u8(..8)], vec![topic_id as u8; random.usize(..900)]);
+        let record = if random.u8(..5) == 0 { Record::tombstone() } else { Record::new(&value) };
+        let record = record.key(&key).timestamp(Timestamp::from_millis(log.log_end_offset() as i64));
+        log.append_with(Durability::Written, [record]).wait()?;
+    }
+    Ok(())
+}
+
+/// The offsets of all records, and the lengths of their values.
+fn contents(log: &Partition, topic_id: u128) -> Result<Vec<(u64, usize)>> {
+    let mut all = Vec::new();
+    for records in log.read(log.log_start_offset()).level(Durability::Written) {
+        for record in &records? {
+            assert_eq!(record.timestamp().as_millis(), record.offset() as i64);
+            assert!(record.value().first().is_none_or(|byte| *byte == topic_id as u8), "the record is of another topic");
+            all.push((record.offset(), record.value().len()));
+        }
+    }
+    Ok(all)
+}
+
+fn verify(log: &Partition) -> Result<()> {
+    log.verify().map(|damage| assert_eq!(damage, []))
+}
+
+/// Reads and verifies the topic `other`, which may be deleted meanwhile.
+fn read_other(broker: &Broker) -> Result<Option<Vec<(u64, usize)>>> {
+    let result = broker.topic("other").and_then(|topic| {
+        let log = topic.partition(0)?;
+        verify(&log).and_then(|()| contents(&log, topic.id()))
+    });
+    unless(ErrorKind::NotFound, unless(ErrorKind::Closed, result)).map(Option::flatten)
+}
+
+fn read_partition(seed: u64) -> Result<()> {
+    let (disk, clock, mut random) = (SimDisk::new(seed), Clock::manual(Timestamp::default()), Rng::with_seed(seed));
+    let [compacts, truncates, deletes] = [1, 2, 4].map(|bit| seed & bit != 0);
+    let options = Partition::options().segment_bytes_max(4096).maintenance(Maintenance::Manual).clock(clock.clone());
+    let options = options.compaction(if compacts { Compaction::ByKey(HOUR) } else { Compaction::Off });
+    let mut log = options.clone().open_in(disk.root())?;
+    (0..random.u8(..8)).try_for_each(|_| append(&log, 0, &mut random))?;
+    let open_beside = || options.clone().open_with(disk.root(), None);
+    let mut beside = open_beside()?;
+
+    let write = |random: &mut Rng| {
+        let offset = random.u64(log.log_start_offset()..=log.log_end_offset());
+        match random.u8(..10) {
+            // Compaction may have put the offset into the middle of a batch.
+            0 | 6 if truncates => unless(ErrorKind::InvalidInput, log.truncate(offset)).map(drop),
+            1 if deletes => log.delete_records(offset).map(drop),
+            2 => log.flush().wait(),
+            3 => log.close().and_then(|()| options.clone().open_in(disk.root())).map(|opened| log = opened),
+            4 | 5 => log.maintain().map(|()| clock.advance(HOUR)),
+            _ => append(&log, 0, random),
+        }
+    };
+    let read = |random: &mut Rng| match random.u8(..6) {
+        0 => open_beside().map(|opened| beside = opened),
+        1 => beside.last_record().map(drop),
+        2 => beside.offset_for_time(Timestamp::from_millis(random.i64(0..80))).map(drop),
+        3 => verify(&beside),
+        _ => unless(ErrorKind::OutOfRange, contents(&beside, 0)).map(|all| match all {
+            Some(all) => assert!(all.is_sorted_by(|a, b| a.0 + 1 == b.0 || compacts && a.0 < b.0)),
+            None => assert!(compacts || truncates || deletes),
+        }),
+    };
+    in_turns(random, write, read)?;
+    assert_eq!(contents(&beside, 0)?, contents(&log, 0)?, "seed {seed}");
+    Ok(())
+}
+
+/// The topic `kept` is always there. The topic `other` comes and goes.
+fn read_broker(seed: u64) -> Result<()> {
+    let (disk, clock) = (SimDisk::new(seed), Clock::manual(Timestamp::default()));
+    let options = || Broker::options().maintenance(Maintenance::Manual).clock(clock.clone());
+    // With a limit, replaced files are emptied at once.
+    let broker = if seed & 1 == 0 { options() } else { options().disk_bytes_max(1 << 30) }.seed(seed).open_in(disk.root())?;
+    let settings = TopicOptions::new().segment_bytes_max(4096).compaction(Compaction::ByKey(HOUR));
+    let log = broker.create_topic("kept", settings)?.partition(0)?;
+    let beside = options().open_with(disk.root(), None)?;
+    let mut table = Table::open(&beside.topic("kept")?)?;
+    let write = |random: &mut Rng| match random.u8(..12) {
+        0 | 1 => broker.ensure_topic("other", settings).and_then(|topic| append(&topic.partition(0)?, topic.id(), random)),
+        2 => unless(ErrorKind::NotFound, broker.delete_topic("other")).map(drop),
+        3 => broker.alter_topic("kept", |options| options.segment_bytes_max(random.u64(4096..8192))),
+        4 => broker.reset_group_offsets("group", [(("kept", 0), StartAt::Latest)]).map(drop),
+        5 if seed & 2 == 0 => unless(ErrorKind::InvalidInput, log.truncate(random.u64(..=log.log_end_offset()))).map(drop),
+        6..9 => {
+            clock.advance(HOUR);
+            broker.maintain();
+            Ok(())
+        }
+        _ => append(&log, 0, random),
+    };
+    let read = |random: &mut Rng| match random.u8(..8) {
+        0 => beside.topics().map(|names| assert!(names == ["kept"] || names == ["kept", "other"])),
+        1 => beside.stats()?.remove(0).1.map(drop),
+        2 => beside.groups()?.iter().try_for_each(|name| beside.describe_group(name).map(drop)),
+        3 => verify(&beside.topic("kept")?.partition(0)?),
+        4 | 5 => unless(ErrorKind::OutOfRange, read_other(&beside)).map(drop),
+        _ => table.update(),
+    };
+    in_turns(Rng::with_seed(seed), write, read)?;
+    log.flush().wait()?;
+    table.update()?;
+    let expected = Table::open(&broker.topic("kept")?)?;
+    assert!((0..8).all(|key| table.latest(&[key]) == expected.latest(&[key])), "seed {seed}");
+    assert_eq!(read_other(&beside)?, read_other(&broker)?, "seed {seed}");
+    Ok(())
+}
+
+#[test]
+fn another_process_finds_no_damage_at_any_moment() {
+    let count = crate::test_size(8, 500, 100_000);
+    // With the first seed, compaction and deletion come during one `verify`.
+    for seed in [22_341].into_iter().chain(0..count) {
+        read_partition(seed).and_then(|()| read_broker(seed)).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    }
+    println!("figure: a reader and a writer in turns: {count} seeds, each with a partition and with a broker");
+}
+
+#[test]
+fn another_process_does_not_mix_up_two_topics_of_one_name() -> Result<()> {
+    for (pause, is_synced) in [(0, false), (0, true), (1, false)] {
+        // The topic is deleted before this operation of the reader, and created again after the pause.
+        for moment in 1.. {
+            let (disk, options) = (SimDisk::new(1), || Broker::options().maintenance(Maintenance::Manual).seed(1));
+            let (broker, beside) = (options().open_in(disk.root())?, options().open_with(disk.root(), None)?);
+            let create = move |broker: &Broker, appends| -> Result<()> {
+                let (topic, mut random) =
+                    (broker.create_topic("other", TopicOptions::new().segment_bytes_max(4096))?, Rng::with_seed(1));
+                (0..appends).try_for_each(|_| append(&topic.partition(0)?, topic.id(), &mut random))?;
+                if is_synced { topic.partition(0)?.maintain() } else { Ok(()) }
+            };
+            create(&broker, 3)?;
+            let (first_id, mut operation) = (broker.topic("other")?.id(), 0);
+            BEFORE_OPERATION.set(Some(Box::new(move || {
+                operation += 1;
+                if operation == moment {
+                    broker.delete_topic("other").unwrap();
+                }
+                if operation == moment + pause {
+                    create(&broker, 2).unwrap();
+                }
+            })));
+            read_other(&beside)?;
+            BEFORE_OPERATION.take();
+            if beside.topic("other").is_ok_and(|topic| topic.id() == first_id) {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
