@@ -2,7 +2,7 @@
 //!
 //! The seed decides when they do that. So each failure can be repeated, and no race is too short to be found.
 
-use crate::disk::{SimDisk, sim::BEFORE_OPERATION};
+use crate::disk::{Fault, Operation, SimDisk, sim::BEFORE_OPERATION};
 use crate::error::unless;
 use crate::{
     Broker, Clock, Compaction, Durability, ErrorKind, Maintenance, Partition, Record, Result, StartAt, Table, Timestamp,
@@ -84,7 +84,7 @@ fn read_other(broker: &Broker) -> Result<Option<Vec<(u64, usize)>>> {
 
 fn read_partition(seed: u64) -> Result<()> {
     let (disk, clock, mut random) = (SimDisk::new(seed), Clock::manual(Timestamp::default()), Rng::with_seed(seed));
-    let [compacts, truncates, deletes] = [1, 2, 4].map(|bit| seed & bit != 0);
+    let [compacts, truncates, deletes, fails] = [1, 2, 4, 8].map(|bit| seed & bit != 0);
     let options = Partition::options().segment_bytes_max(4096).maintenance(Maintenance::Manual).clock(clock.clone());
     let options = options.compaction(if compacts { Compaction::ByKey(HOUR) } else { Compaction::Off });
     let mut log = options.clone().open_in(disk.root())?;
@@ -94,7 +94,11 @@ fn read_partition(seed: u64) -> Result<()> {
 
     let write = |random: &mut Rng| {
         let offset = random.u64(log.log_start_offset()..=log.log_end_offset());
-        match random.u8(..10) {
+        if fails && random.u8(..3) == 0 {
+            let operations = [Operation::Write, Operation::Sync, Operation::SyncDirectory, Operation::Rename, Operation::Remove];
+            disk.inject(Fault::new(operations[random.usize(..operations.len())]).after(random.u64(..3)));
+        }
+        let result = match random.u8(..10) {
             // Compaction may have put the offset into the middle of a batch.
             0 | 6 if truncates => unless(ErrorKind::InvalidInput, log.truncate(offset)).map(drop),
             1 if deletes => log.delete_records(offset).map(drop),
@@ -102,7 +106,13 @@ fn read_partition(seed: u64) -> Result<()> {
             3 => log.close().and_then(|()| options.clone().open_in(disk.root())).map(|opened| log = opened),
             4 | 5 => log.maintain().map(|()| clock.advance(HOUR)),
             _ => append(&log, 0, random),
+        };
+        disk.clear_faults();
+        if fails && result.is_err() {
+            let _ = log.close();
+            return options.clone().open_in(disk.root()).map(|opened| log = opened);
         }
+        result
     };
     let read = |random: &mut Rng| match random.u8(..6) {
         0 => open_beside().map(|opened| beside = opened),
@@ -111,11 +121,18 @@ fn read_partition(seed: u64) -> Result<()> {
         3 => verify(&beside),
         _ => unless(ErrorKind::OutOfRange, contents(&beside, 0)).map(|all| match all {
             Some(all) => assert!(all.is_sorted_by(|a, b| a.0 + 1 == b.0 || compacts && a.0 < b.0)),
-            None => assert!(compacts || truncates || deletes),
+            None => assert!(compacts || truncates || deletes || fails),
         }),
     };
     in_turns(random, write, read)?;
-    assert_eq!(contents(&beside, 0)?, contents(&log, 0)?, "seed {seed}");
+    if fails {
+        // The reader hears of lost records by the next sync at the latest.
+        log.flush().wait()?;
+    }
+    let (mut found, expected) = (contents(&beside, 0)?, contents(&log, 0)?);
+    // A compaction that has failed can leave the old files beside the new one.
+    found.retain(|record| !(fails && compacts) || expected.contains(record));
+    assert_eq!(found, expected, "seed {seed}");
     Ok(())
 }
 
@@ -161,9 +178,9 @@ fn read_broker(seed: u64) -> Result<()> {
 
 #[test]
 fn another_process_finds_no_damage_at_any_moment() {
-    let count = crate::test_size(8, 500, 100_000);
-    // With the first seed, compaction and deletion come during one `verify`.
-    for seed in [22_341].into_iter().chain(0..count) {
+    let count = crate::test_size(4, 500, 100_000);
+    // The first seeds have found faults.
+    for seed in [1496, 3515, 22_341, 42_776, 98_905].into_iter().chain(0..count) {
         read_partition(seed).and_then(|()| read_broker(seed)).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
     println!("figure: a reader and a writer in turns: {count} seeds, each with a partition and with a broker");

@@ -960,11 +960,12 @@ impl Inner {
             if was_damaged {
                 writer.close(&self.shared);
             }
-            // The writer begins a segment without changing the state.
+            // The writer begins a segment without changing the state. After a failed write, it may also have completed or removed this one.
             let is_last = |segment: &Segment| {
-                let exists = |name| self.open_file(name).and_then(|file| Segment::open(file, name)).is_ok();
+                let open = |name| self.open_file(name).and_then(|file| Segment::open(file, name));
                 let next = segment.sequence.wrapping_add(1);
-                !exists(Name::New(next)) && !exists(Name::Tail(next))
+                let has_next = open(Name::New(next)).is_ok() || open(Name::Tail(next)).is_ok();
+                !has_next && open(segment.name()).is_ok_and(|opened| segment.follow(&opened))
             };
             if let Some(last) = writer.tails.last().filter(|last| state.is_like(&upkeep.state) && is_last(last)) {
                 // Nothing was synced meanwhile, but there may be more batches.

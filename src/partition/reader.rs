@@ -113,9 +113,10 @@ impl Partition {
         let first = || inner.segments.lock().keys().next().copied();
         let changes = || (self.truncations(), inner.start(), first(), inner.purges.load(Ordering::Acquire));
         loop {
-            let before = changes();
-            // A process that only reads may see a change in the files before it has heard of it.
-            let has_changed = || inner.refresh().is_ok() && changes() != before;
+            let (before, end) = (changes(), inner.end.get());
+            // A process that only reads may see a change in the files before it has heard of it. If a sync of the writer has failed,
+            // it only sees that the log has become shorter.
+            let has_changed = || inner.end.get() < end || inner.refresh().is_ok() && changes() != before;
             match inner.look_again(&look) {
                 Err(error) if [ErrorKind::OutOfRange, ErrorKind::Corrupt].contains(&error.kind()) && has_changed() => {}
                 result => return result,

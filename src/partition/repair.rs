@@ -45,6 +45,10 @@ impl Partition {
             if damage.is_empty() {
                 break;
             }
+            if self.is_read_only() {
+                // A failed sync of the writer may have lost records that this process has seen.
+                inner.close_tails(&mut inner.writer.lock());
+            }
             let before = inner.turn().state.get();
             let again = inner.find_damage()?;
             damage.retain(|damage| again.iter().any(|other| other.offset == damage.offset));
