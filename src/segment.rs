@@ -379,9 +379,9 @@ impl Segment {
             return self.cut(end).map(|()| end);
         }
         // Getting new memory for all zeros would take longer than several writes.
-        let zeros = vec![0; rest.min(32 << 10)];
-        for position in (end..len).step_by(zeros.len().max(1)) {
-            self.file.write_at(&zeros[..zeros.len().min((len - position) as usize)], position.into())?;
+        static ZEROS: [u8; 16 << 10] = [0; _];
+        for position in (end..len).step_by(ZEROS.len()) {
+            self.file.write_at(&ZEROS[..ZEROS.len().min((len - position) as usize)], position.into())?;
         }
         Ok(len)
     }
