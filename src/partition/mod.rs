@@ -220,6 +220,7 @@ impl Partition {
     ///
     /// If records are damaged, those before them can be read. Reading on fails with [`Corrupt`](ErrorKind::Corrupt). If the writer
     /// truncates twice between two calls, readers fail with [`OutOfRange`](ErrorKind::OutOfRange), also those before the new end.
+    /// If a sync of the writer has failed, its next records may become visible only when they are synced.
     ///
     #[doc = example!(path)]
     /// let (writer, viewer) = (Partition::open(&path)?, Partition::open_read_only(&path)?);
