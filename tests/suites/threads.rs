@@ -116,6 +116,22 @@ fn threads_and_power_cuts_lose_nothing() {
     repeat_for("crash images beside eight threads", size(1, 60, 3600), run);
 }
 
+/// A second sync would succeed, although the first one may have lost the records.
+#[test]
+fn a_failed_sync_fails_all_that_wait_for_it() {
+    let disk = SimDisk::new(1);
+    let log = open(&disk, Maintenance::Manual).unwrap();
+    append(&log, Durability::Durable, 0, 100).unwrap();
+    let receipts = ["a", "b", "c"].map(|value| log.append([Record::new(value)]));
+    disk.inject(Fault::new(Operation::Sync));
+    // Meanwhile, the other threads begin to wait.
+    disk.on_sync(|| std::thread::sleep(Duration::from_millis(200)));
+    for thread in receipts.map(|receipt| std::thread::spawn(move || receipt.wait())) {
+        thread.join().unwrap().unwrap_err();
+    }
+    assert_eq!(log.durable_offset(), 1);
+}
+
 /// Other threads append until the log is closed. Whatever they have appended is then on the disk.
 #[test]
 fn closing_syncs_the_last_appends() {
