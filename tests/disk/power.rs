@@ -177,6 +177,13 @@ fn compare(kind: &str) {
     println!("figure: histories of files on {kind}: {} through {count} power cuts", count * DIRECTORIES);
 }
 
+/// ext4 has done this.
+#[test]
+fn bytes_that_were_cut_off_without_a_sync_can_come_back() {
+    let steps = [Step::Create("a"), Step::Write { name: "a", at: 0, len: SECTOR, value: 1 }, Step::Truncate("a", 0)];
+    assert_possible(&steps, [Fact::Sector("a".to_owned(), 0, vec![1])].into());
+}
+
 #[test]
 fn ext4_leaves_nothing_unexpected() {
     compare("ext4");
