@@ -9,7 +9,7 @@
 //! synced when the batch was stored, so that recovery can tell damage from a torn write. Index and footer only save time.
 
 use crate::disk::{Directory, FILE_LEN_MAX, File, Reservation, Window};
-use crate::record::{BATCH_HEADER_LEN, BatchRef, Entry, FRAME_ALIGN, FRAME_LEN, Records, Timestamp, TopicPartition};
+use crate::record::{BATCH_HEADER_LEN, BatchRef, Checksums, Entry, FRAME_ALIGN, FRAME_LEN, Records, Timestamp, TopicPartition};
 use crate::schedule::{Maintenance, Schedule, Work};
 use crate::{Error, ErrorKind, Result};
 use parking_lot::{Mutex, RwLock};
@@ -874,19 +874,27 @@ impl Frames {
 
     /// Decodes the batches that follow on the current one in the buffer and begin before the offset `until`. Returns the offset behind them.
     ///
-    /// It stops at a batch that is damaged or wrong. So the good ones before it come first, and the next read finds the error.
+    /// It stops before a batch that is damaged or wrong. So the good ones come first, and a later read finds the error.
     #[inline(never)]
     fn decode_following(&mut self, segment: &Segment, until: u64, entries: &mut Vec<Entry>) -> u64 {
         let (buffer, start) = (&self.buffer[..], self.buffer_start);
         let (mut last, mut at, mut next_offset) = (self.current, (self.position - start) as usize, self.batch().next_offset());
+        let (mut checksums, first) = (Checksums::new(buffer.len().saturating_sub(at)), entries.len());
         while next_offset < until
             && let Some(bytes) = buffer.get(at..)
-            && let Some(batch) = Frame::get(bytes, segment, start + at as u32).and_then(|frame| frame.batch(bytes))
+            && let Some(frame) = Frame::get(bytes, segment, start + at as u32)
+            && let Some(batch) = bytes.get(FRAME_LEN..frame.framed_len()).and_then(BatchRef::unverified)
             && batch.base_offset() == next_offset
             && batch.decode(buffer, at, entries).is_ok()
         {
+            checksums.add(batch);
             (last, next_offset) = (at, batch.next_offset());
             at = align((at + FRAME_LEN + batch.bytes.len()) as u32) as usize;
+        }
+        if !checksums.are_good() {
+            // It is not known which one is damaged. The next reads return one batch each, until they come to it.
+            entries.truncate(first);
+            return self.batch().next_offset();
         }
         // A later call may want the rest of the last batch.
         self.position = start + if next_offset > until { last } else { at } as u32;

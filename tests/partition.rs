@@ -1205,3 +1205,23 @@ fn a_lookup_uses_the_index_of_a_complete_segment_unless_it_is_damaged() -> annal
     assert!(reads_of_lookup() > 30);
     Ok(())
 }
+
+/// A reader verifies small batches together, 16 KiB at a time, and large ones by themselves.
+#[test]
+fn a_reader_finds_damage_in_each_of_many_batches() {
+    let disk = SimDisk::new(1);
+    let log = Partition::options().maintenance(Maintenance::Manual).open_in(disk.root()).unwrap();
+    let values: Vec<_> = (0..60).map(|number| vec![0x80 + number as u8; [9, 300, 1978, 1979, 1000][number % 5]]).collect();
+    values.iter().for_each(|value| drop(log.append([Record::new(value)])));
+    assert_eq!(log.read(0).next().unwrap().unwrap().len(), values.len());
+    let (mut file, mut position) = (vec![0; 128 << 10], 0);
+    disk.root().open_read_only("tail-1").unwrap().read_at(&mut file, 0).unwrap();
+    for (offset, value) in values.iter().enumerate() {
+        position += file[position..].windows(value.len()).position(|bytes| bytes == value).unwrap();
+        disk.flip_bit("/tail-1", position as u64 + 4, 0).unwrap();
+        let mut results: Vec<_> = log.read(0).collect();
+        assert_kind(ErrorKind::Corrupt, results.pop().unwrap());
+        assert!(results.iter().flatten().flatten().map(|record| record.value()).eq(&values[..offset]));
+        disk.flip_bit("/tail-1", position as u64 + 4, 0).unwrap();
+    }
+}

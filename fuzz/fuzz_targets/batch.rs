@@ -37,23 +37,22 @@ fn store_again(batch: &mut Batch, record: RecordRef<'_>) {
     batch.push(&copy.headers(&headers).timestamp(record.timestamp()));
 }
 
-/// A batch with everything that records can have. It may begin with a run of records that are alike.
-fn sample(has_run: bool) -> Vec<u8> {
+/// One of three batches: a single record, everything that records can have, or that behind a run of records that are alike.
+fn sample(kind: usize) -> Vec<u8> {
     let mut batch = Batch::new();
     let headers = [Header::new("a", b"1"), Header { name: "b", value: None }];
     let record = Record::new("value").timestamp(Timestamp::from_millis(1000));
-    if has_run {
-        (0..10).for_each(|_| batch.push(&record.key("k")));
+    (0..[1, 0, 10][kind]).for_each(|_| batch.push(&record.key("k")));
+    if kind > 0 {
+        let tombstone = Record::tombstone().key("").timestamp(Timestamp::from_millis(-70_000));
+        [record.headers(&headers), record.key("key"), tombstone].iter().for_each(|record| batch.push(record));
     }
-    [record.headers(&headers), record.key("key"), Record::tombstone().key("").timestamp(Timestamp::from_millis(-70_000))]
-        .iter()
-        .for_each(|record| batch.push(record));
     batch.finish(Timestamp::from_millis(0), TimestampSource::Producer).unwrap();
     batch.framed(0).to_vec()
 }
 
 fuzz_target!(|edits: &[u8]| {
-    let mut framed = sample(edits.len() % 2 == 1);
+    let mut framed = sample(edits.len() % 3);
     for edit in edits.chunks_exact(2) {
         match framed.get_mut(FRAME_LEN + usize::from(edit[0])) {
             Some(byte) => *byte = edit[1],

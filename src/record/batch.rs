@@ -6,7 +6,7 @@
 //! records: this finds batches that were wrong from the start. Both happen while records are read. So all errors come from the read, and
 //! none is left for the code that goes through the records.
 
-use super::decode::{Entry, Span, decode_records};
+use super::decode::{Entry, Span, decode_records, decode_single};
 use super::{Header, Record, TimestampSource};
 use crate::clock::Timestamp;
 use crate::{Error, ErrorKind, Result};
@@ -21,6 +21,12 @@ pub(crate) const FRAME_ALIGN: usize = 8;
 pub(crate) const BATCH_HEADER_LEN: usize = 61;
 /// A thread keeps the memory of a batch that it has stored, up to this size.
 const SPARE_LEN_MAX: usize = 64 << 10;
+/// [`Checksums`] copies batches up to this length. For longer ones, the copy takes more time than it saves.
+const SMALL_BATCH_LEN: usize = 2 << 10;
+/// So many bytes of copies stay in the fastest cache of the processor.
+const CHAIN_LEN_MAX: usize = 16 << 10;
+/// The four bytes whose CRC-32C is 0, as a little-endian number.
+const RESTART: u32 = 0x9be0_9bab;
 
 // Where the fields of a batch begin. All are big-endian.
 pub(super) const LENGTH: usize = 8;
@@ -334,11 +340,15 @@ fn seal(batch: &mut [u8]) {
 }
 
 /// The checksum of a batch. It covers everything that the producer made.
-///
+#[inline(always)]
+pub(super) fn checksum(batch: &[u8]) -> u32 {
+    crc32c(&batch[ATTRIBUTES..])
+}
+
 /// Each inlined call would compile all of crc-fast once more.
 #[inline(never)]
-pub(super) fn checksum(batch: &[u8]) -> u32 {
-    crc_fast::crc32_iscsi(&batch[ATTRIBUTES..])
+fn crc32c(bytes: &[u8]) -> u32 {
+    crc_fast::crc32_iscsi(bytes)
 }
 
 #[inline]
@@ -410,7 +420,7 @@ fn put_headers(to: &mut [u8], at: usize, headers: &[Header<'_>]) -> usize {
     at
 }
 
-/// A stored batch with a good checksum.
+/// A stored batch.
 #[derive(Clone, Copy)]
 pub(crate) struct BatchRef<'a> {
     header: &'a [u8; BATCH_HEADER_LEN],
@@ -422,12 +432,17 @@ impl<'a> BatchRef<'a> {
     /// The batch in `bytes`, if these are exactly one batch with a good checksum. Its records may still be wrong.
     #[inline(always)]
     pub(crate) fn verify(bytes: &'a [u8]) -> Option<Self> {
+        Self::unverified(bytes).filter(|batch| batch.crc() == checksum(bytes))
+    }
+
+    /// Like [`BatchRef::verify`], but the caller has to give the batch to [`Checksums`].
+    #[inline(always)]
+    pub(crate) fn unverified(bytes: &'a [u8]) -> Option<Self> {
         let header = bytes.first_chunk::<BATCH_HEADER_LEN>()?;
         let is_good = header[MAGIC] == VERSION
             && u32::from_be_bytes(field(header, LENGTH)) as usize == bytes.len() - LENGTH - 4
             // Neither offset is negative, and so the next one cannot overflow.
-            && (header[0] | header[LAST_OFFSET_DELTA]) < 0x80
-            && u32::from_be_bytes(field(header, CRC)) == checksum(bytes);
+            && (header[0] | header[LAST_OFFSET_DELTA]) < 0x80;
         is_good.then_some(Self { header, bytes })
     }
 
@@ -470,6 +485,10 @@ impl<'a> BatchRef<'a> {
     /// The number of records.
     pub(crate) fn count(&self) -> usize {
         u32::from_be_bytes(field(self.header, COUNT)) as usize
+    }
+
+    fn crc(&self) -> u32 {
+        u32::from_be_bytes(field(self.header, CRC))
     }
 
     fn attributes(&self) -> u16 {
@@ -525,6 +544,20 @@ impl<'a> BatchRef<'a> {
     /// `Unsupported` if the batch is compressed, `Corrupt` if it does not consist of good records.
     #[inline(always)]
     pub(crate) fn decode(&self, buffer: &[u8], position: usize, entries: &mut Vec<Entry>) -> Result<()> {
+        if self.count() == 1
+            && self.attributes() == 0
+            && let Some(entry) = decode_single(*self, position + FRAME_LEN)
+        {
+            entries.push(entry);
+            return Ok(());
+        }
+        BatchRef::verified(buffer, position).decode_any(buffer, position, entries)
+    }
+
+    /// Like [`BatchRef::decode`]. It is kept out of the loop over batches of one record, which needs all registers.
+    #[cold]
+    #[inline(never)]
+    fn decode_any(&self, buffer: &[u8], position: usize, entries: &mut Vec<Entry>) -> Result<()> {
         let (attributes, first) = (self.attributes(), entries.len());
         if attributes & (CONTROL | COMPRESSION) != 0 || decode_records(*self, buffer, position + FRAME_LEN, entries).is_none() {
             entries.truncate(first);
@@ -547,6 +580,48 @@ impl<'a> BatchRef<'a> {
             (ErrorKind::Unsupported, format!("is compressed with {codec}, which annals cannot read"))
         };
         Error::new(kind, format!("the batch at offset {} {problem}", self.base_offset()))
+    }
+}
+
+/// Verifies the checksums of many batches together. Small ones are copied into a chain, because one long CRC is much faster than many
+/// short ones.
+///
+/// A CRC that has read some bytes and then their checksum is always in the same state. With [`RESTART`] mixed into the checksum, this is the
+/// state in which it began. So a chain of good batches has the CRC of no bytes, which is 0. Good batches never make a wrong state right
+/// again, so damage in one batch is found as surely as by its own checksum.
+pub(crate) struct Checksums {
+    /// Up to `len`: the bytes that the checksum of a batch covers, then this checksum, and so on.
+    chain: Vec<u8>,
+    len: usize,
+    /// A batch that is not in the chain has a wrong checksum.
+    is_wrong: bool,
+}
+
+impl Checksums {
+    /// For batches that have at most `len` bytes together.
+    pub(crate) fn new(len: usize) -> Self {
+        Self { chain: vec![0; len.min(CHAIN_LEN_MAX)], len: 0, is_wrong: false }
+    }
+
+    #[inline(always)]
+    pub(crate) fn add(&mut self, batch: BatchRef<'_>) {
+        if batch.bytes.len() > SMALL_BATCH_LEN {
+            self.is_wrong |= batch.crc() != checksum(batch.bytes);
+            return;
+        }
+        if self.len + batch.bytes.len() > self.chain.len() {
+            (self.is_wrong, self.len) = (!self.are_good(), 0);
+        }
+        let (covered, to) = (&batch.bytes[ATTRIBUTES..], &mut self.chain[self.len..self.len + batch.bytes.len()]);
+        self.len += covered.len() + 4;
+        put(to, covered.len(), (batch.crc() ^ RESTART).to_le_bytes());
+        to[..covered.len()].copy_from_slice(covered);
+    }
+
+    /// Whether all batches that were added have a good checksum.
+    #[cold]
+    pub(crate) fn are_good(&self) -> bool {
+        !self.is_wrong && crc32c(&self.chain[..self.len]) == 0
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Most records are *short*: they have a value and no headers, and their numbers take few bytes. They are decoded by a faster function than
 //! the others. Short records of one size and one time, with consecutive offsets, are a *run*: only the first one is decoded, and the others
-//! are compared with it. Tests and a fuzzer compare all three ways with the decoder in `naive.rs`.
+//! are compared with it. A short record that is alone in its batch has a function of its own. Tests and a fuzzer compare all these ways with
+//! the decoder in `naive.rs`.
 
 use super::Header;
 use super::batch::{BATCH_HEADER_LEN, BatchRef, NULL};
@@ -28,15 +29,29 @@ pub(crate) struct Entry {
 pub(super) fn decode_records(batch: BatchRef<'_>, buffer: &[u8], start: usize, entries: &mut Vec<Entry>) -> Option<()> {
     let (at, base_offset) = ((start + BATCH_HEADER_LEN) as u32, batch.base_offset());
     let mut decoder = Decoder { buffer, at, base_offset, base_timestamp: batch.base_timestamp(), next_offset: base_offset };
-    match batch.count() {
-        1 => match decoder.next_short() {
-            Some(entry) => entries.push(entry),
-            None => decoder = decoder.add_to(entries, 1)?,
-        },
-        count if count <= batch.bytes.len() / RECORD_LEN_MIN => decoder = decoder.add_to(entries, count)?,
-        _ => return None,
-    }
+    let count = Some(batch.count()).filter(|count| *count <= batch.bytes.len() / RECORD_LEN_MIN)?;
+    decoder.add_to(entries, count)?;
     (decoder.at as usize == start + batch.bytes.len() && decoder.next_offset <= batch.next_offset()).then_some(())
+}
+
+/// Decodes the only record of a batch that begins at `start` in its buffer. `None`: it is no short record with the offset and the timestamp
+/// of the batch, or it is wrong.
+#[inline(always)]
+pub(super) fn decode_single(batch: BatchRef<'_>, start: usize) -> Option<Entry> {
+    let (record, start) = (batch.bytes.get(BATCH_HEADER_LEN..)?, start + BATCH_HEADER_LEN);
+    let head: &[u8; RECORD_LEN_MIN] = record.first_chunk()?;
+    let (len, body) = short_number(head, 0)?;
+    // Attributes, timestamp, offset, and the first byte of the length of the key.
+    let (key, at) = match u32::from_be_bytes(*head[body..].first_chunk()?).into() {
+        NULL => Span::new(start + body + 4, None),
+        ..0x100 => short_number(head, body + 3).map(|(len, at)| Span::new(start + at, Some(len)))?,
+        _ => return None,
+    };
+    let (value_len, at) = short_number(record, at - start)?;
+    let (value, _) = Span::new(start + at, Some(value_len));
+    // The count of headers is the last byte.
+    let is_whole = body + len == record.len() && at + value_len + 1 == record.len() && record.ends_with(&[0]);
+    is_whole.then(|| Entry { offset: batch.base_offset(), timestamp: Timestamp::from_millis(batch.base_timestamp()), key, value })
 }
 
 /// Decodes one record after the other.
@@ -55,8 +70,8 @@ struct Decoder<'a> {
 
 impl Decoder<'_> {
     /// Adds `count` records to `entries`. `None`: one of them is wrong.
-    #[inline(never)]
-    fn add_to(mut self, entries: &mut Vec<Entry>, count: usize) -> Option<Self> {
+    #[inline(always)]
+    fn add_to(&mut self, entries: &mut Vec<Entry>, count: usize) -> Option<()> {
         let end = entries.len() + count;
         // If a record does not fit one of the faster ways, those behind it probably do not either.
         while end - entries.len() >= RUN_MIN && self.add_run(entries, end - entries.len()).is_some() {}
@@ -65,7 +80,7 @@ impl Decoder<'_> {
         for entry in self.fill_short(&mut entries[rest..]) {
             *entry = self.next()?;
         }
-        Some(self)
+        Some(())
     }
 
     /// Adds a run of up to `count_max` records to `entries`. `None`: no run begins here. Then nothing is changed.

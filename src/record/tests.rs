@@ -220,6 +220,19 @@ fn short_records_are_decoded_like_others() {
     }
 }
 
+#[test]
+fn single_records_are_decoded_like_others() {
+    for (key_len, value_len) in [(None, 0), (None, 1), (None, 64), (Some(0), 0), (Some(2), 3), (Some(64), 1)] {
+        let record = Plain { key: key_len.map(|len| vec![0; len]), value: Some(vec![0; value_len]), ..Plain::default() };
+        let batch = build(&[record], TimestampSource::Producer);
+        for (at, bit) in (COUNT..batch.len()).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
+            let mut changed = batch.clone();
+            changed[at] ^= 1 << bit;
+            compare(&changed);
+        }
+    }
+}
+
 /// In a run, only the first record is decoded. A change anywhere in another one has to end the run, or be harmless.
 #[test]
 fn runs_are_decoded_like_other_records() {
