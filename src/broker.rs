@@ -195,6 +195,7 @@ impl BrokerOptions {
     /// # Errors
     /// As for [`Broker::open`].
     pub fn open(self, path: impl AsRef<Path>) -> Result<Broker> {
+        self.check()?;
         let directory = RealDirectory::create(path)?.write_mode(self.shared.write_mode);
         self.open_in(Arc::new(directory))
     }
@@ -211,6 +212,7 @@ impl BrokerOptions {
     /// # Errors
     /// As for [`Broker::open`].
     pub fn open_in(self, directory: Arc<dyn Directory>) -> Result<Broker> {
+        self.check()?;
         refuse_others(&*directory)?;
         self.check_peers(&*directory)?;
         let lock = schedule::lock(&*directory, self.shared.maintenance)?;
@@ -257,9 +259,6 @@ impl BrokerOptions {
     }
 
     pub(crate) fn open_with(self, directory: Arc<dyn Directory>, lock: Option<Lock>) -> Result<Broker> {
-        if self.peers.is_some() && self.shared.limits.disk_bytes_max < u64::MAX {
-            bail!(InvalidInput, "`disk_bytes_max` and `cluster` exclude each other: all brokers have to delete the same records");
-        }
         let shared = Shared::start(self.shared, lock)?;
         let retention = self.offsets_retention.unwrap_or(Duration::from_secs(7 * 86_400));
         let inner = Inner {

@@ -16,6 +16,14 @@ pub(crate) trait Peers: fmt::Debug + Send + Sync {
 }
 
 impl BrokerOptions {
+    /// Fails if an option does not work in a cluster.
+    pub(super) fn check(&self) -> Result<()> {
+        if self.peers.is_some() && self.shared.limits.disk_bytes_max < u64::MAX {
+            bail!(InvalidInput, "`disk_bytes_max` and `cluster` exclude each other: all brokers have to delete the same records");
+        }
+        Ok(())
+    }
+
     /// Fails if the directory belongs to a broker of a cluster, and this one would be alone.
     pub(super) fn check_peers(&self, directory: &dyn Directory) -> Result<()> {
         // It is empty if the first start has failed.
