@@ -130,6 +130,9 @@ mod replication;
 mod schedule;
 mod segment;
 pub mod streams;
+#[cfg(test)]
+#[path = "../tests/support/mod.rs"]
+mod support;
 mod table;
 #[cfg(all(test, feature = "sim"))]
 mod tests;
@@ -171,14 +174,4 @@ mod pages {
     #[cfg(feature = "cluster")]
     #[doc = include_str!("../docs/cluster.md")]
     struct Cluster;
-}
-
-/// The one of the three numbers that belongs to the chosen size of the tests. `tests/support` says how to choose it.
-#[cfg(test)]
-fn test_size(quick: u64, ci: u64, full: u64) -> u64 {
-    match std::env::var("ANNALS_PROOF").as_deref() {
-        Ok("full") => full,
-        Ok("ci") => ci,
-        _ => quick,
-    }
 }

@@ -4,6 +4,7 @@
 
 use crate::disk::{Fault, Operation, SimDisk, sim::BEFORE_OPERATION};
 use crate::error::unless;
+use crate::support::{repeat, size};
 use crate::{
     Broker, Clock, Compaction, Durability, ErrorKind, Maintenance, Partition, Record, Result, StartAt, Table, Timestamp,
     TopicOptions,
@@ -176,14 +177,22 @@ fn read_broker(seed: u64) -> Result<()> {
     Ok(())
 }
 
+fn read_both(seed: u64) {
+    read_partition(seed).and_then(|()| read_broker(seed)).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+}
+
 #[test]
 fn another_process_finds_no_damage_at_any_moment() {
-    let count = crate::test_size(4, 500, 100_000);
-    // The first seeds have found faults.
-    for seed in [1496, 3515, 22_341, 42_776, 98_905].into_iter().chain(0..count) {
-        read_partition(seed).and_then(|()| read_broker(seed)).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-    }
-    println!("figure: a reader and a writer in turns: {count} seeds, each with a partition and with a broker");
+    repeat("a reader and a writer in turns", size(4, 500, 100_000), |seed| {
+        read_both(seed);
+        1
+    });
+}
+
+/// These seeds have found faults. Other operations of the disk would give them another meaning, so `tests/planted.txt` has those faults.
+#[test]
+fn another_process_finds_no_damage_at_rare_moments() {
+    [1496, 2863, 3515, 22_341, 42_776, 98_905].into_iter().for_each(read_both);
 }
 
 #[test]

@@ -2,10 +2,12 @@
 
 use super::members::{MemberId, Members, Owner, Profile, TopicFacts};
 use super::{Assignor, GroupState, MemberDescription};
+use crate::support::{repeat, size};
 use crate::{ErrorKind, TopicPartition};
 use fastrand::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -323,21 +325,17 @@ impl Model {
 /// SEMANTICS 29, 30, 34, 35, 39
 #[test]
 fn a_partition_has_one_owner_whoever_comes_and_goes() {
-    let count = crate::test_size(100, 5_000, 100_000);
-    let mut moves = 0;
-    for seed in 0..count {
-        let run = || {
-            let random = &mut Rng::with_seed(seed);
-            let mut model = Model::default();
-            for _ in 0..5 {
-                (0..random.usize(10..200)).for_each(|_| model.step(random));
-                model.settle();
-            }
-            model.moves
-        };
-        moves += std::panic::catch_unwind(run).unwrap_or_else(|_| panic!("seed {seed}"));
-    }
-    println!("figure: groups beside a model: {count} seeds, in which partitions got an owner {moves} times");
+    let moves = AtomicU64::new(0);
+    repeat("groups beside a model", size(100, 5_000, 100_000), |seed| {
+        let (mut model, random) = (Model::default(), &mut Rng::with_seed(seed));
+        for _ in 0..5 {
+            (0..random.usize(10..200)).for_each(|_| model.step(random));
+            model.settle();
+        }
+        moves.fetch_add(model.moves, Relaxed);
+        1
+    });
+    println!("figure: groups beside a model, partitions that got an owner: {}", moves.into_inner());
 }
 
 #[test]

@@ -2,6 +2,7 @@ use super::batch::*;
 use super::naive::{Plain, compare, read, real, seal};
 use super::*;
 use crate::ErrorKind;
+use crate::support::size;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
@@ -131,7 +132,7 @@ fn any_records() -> impl Strategy<Value = Vec<Plain>> {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: crate::test_size(32, 256, 10_000) as u32,
+        cases: size(32, 256, 10_000) as u32,
         failure_persistence: Some(Box::new(FileFailurePersistence::Direct("tests/golden/proptest-seeds.txt"))),
         ..ProptestConfig::default()
     })]
@@ -251,7 +252,7 @@ fn runs_are_decoded_like_other_records() {
         compare(&overflowed);
         // From record 64 on, the offset has two bytes. In record 128, its first byte begins again.
         let places = [20, 64, 128].into_iter().flat_map(|index| start_of(index)..start_of(index + 1));
-        for at in places.step_by(crate::test_size(5, 1, 1) as usize) {
+        for at in places.step_by(size(5, 1, 1) as usize) {
             for bit in [1, 2, 0x80] {
                 let mut changed = batch.clone();
                 changed[at] ^= bit;

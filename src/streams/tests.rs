@@ -1,6 +1,7 @@
 //! Windows and aggregates beside naive versions, and what the processes promise without a crash.
 
 use super::*;
+use crate::support::size;
 use crate::{BrokerOptions, ErrorKind, Topic};
 use fastrand::Rng;
 use std::ops::Range;
@@ -67,7 +68,7 @@ fn list(windows: impl Iterator<Item = Window<Summary>>) -> Vec<(Range<i64>, u64,
 
 #[test]
 fn tumbling_windows_are_those_of_a_naive_version() {
-    for seed in 0..crate::test_size(10, 50, 500) {
+    for seed in 0..size(10, 50, 500) {
         let random = &mut Rng::with_seed(seed);
         let length = random.i64(1..100);
         let (mut windows, mut naive) = (Windows::<Summary>::default(), BTreeMap::<i64, (u64, f64)>::new());
@@ -92,7 +93,7 @@ fn tumbling_windows_are_those_of_a_naive_version() {
 
 #[test]
 fn sessions_are_those_of_a_naive_version() {
-    for seed in 0..crate::test_size(10, 50, 500) {
+    for seed in 0..size(10, 50, 500) {
         let random = &mut Rng::with_seed(seed);
         let pause = random.i64(1..100);
         let (mut sessions, mut records) = (Windows::<Summary>::default(), Vec::new());

@@ -5,6 +5,4 @@
 mod history;
 mod simulation;
 mod storage;
-#[path = "../../../tests/support/mod.rs"]
-mod support;
 mod wire;
