@@ -892,9 +892,9 @@ impl Frames {
             at = align((at + FRAME_LEN + batch.bytes.len()) as u32) as usize;
         }
         if !checksums.are_good() {
-            // It is not known which one is damaged. The next reads return one batch each, until they come to it.
+            // It is not known which one is damaged. The first half may be good.
             entries.truncate(first);
-            return self.batch().next_offset();
+            return self.decode_following(segment, self.batch().next_offset().midpoint(next_offset.min(until)), entries);
         }
         // A later call may want the rest of the last batch.
         self.position = start + if next_offset > until { last } else { at } as u32;
