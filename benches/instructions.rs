@@ -7,7 +7,8 @@
 
 use annals::disk::RealDirectory;
 use annals::{
-    Broker, BrokerOptions, Durability, Maintenance, Partition, Producer, Record, Timestamp, Topic, TopicOptions, TopicPartition,
+    Broker, BrokerOptions, Durability, Header, Maintenance, Partition, PartitionOptions, Producer, Record, Timestamp,
+    TimestampSource, Topic, TopicOptions, TopicPartition,
 };
 use std::error::Error;
 use std::fmt::Write;
@@ -26,12 +27,14 @@ const VALUE: [u8; 100] = [7; 100];
 const FIGURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instructions.txt");
 
 /// What is measured, and the most that it shall take.
-const WORKLOADS: [(&str, u64); 8] = [
+const WORKLOADS: [(&str, u64); 10] = [
     ("append", 600),
     ("append-batch", 200),
     ("send", 900),
     ("send-linger", 450),
     ("read", 500),
+    ("read-header", 500),
+    ("read-log-time", 500),
     ("read-batch", 140),
     ("read-mixed", 140),
     ("poll", 300),
@@ -110,17 +113,19 @@ fn measured(work: impl FnOnce() -> Result<()>) -> Result<()> {
 fn run(workload: &str, directory: &Path) -> Result<()> {
     match workload {
         "append" => {
-            let log = open_log(directory)?;
+            let log = log_options().open(directory)?;
             measured(|| append::<1>(&log))
         }
         "append-batch" => {
-            let log = open_log(directory)?;
+            let log = log_options().open(directory)?;
             measured(|| append::<BATCH>(&log))
         }
-        "read" | "read-batch" | "read-mixed" => {
-            let log = open_log(directory)?;
+        "read" | "read-header" | "read-log-time" | "read-batch" | "read-mixed" => {
+            let source = if workload == "read-log-time" { TimestampSource::Append } else { TimestampSource::Producer };
+            let log = log_options().timestamps(source).open(directory)?;
             match workload {
-                "read" => append::<1>(&log),
+                "read" | "read-log-time" => append::<1>(&log),
+                "read-header" => append_with_header(&log),
                 "read-batch" => append::<BATCH>(&log),
                 _ => append_mixed(&log),
             }?;
@@ -161,8 +166,8 @@ fn run(workload: &str, directory: &Path) -> Result<()> {
     }
 }
 
-fn open_log(directory: &Path) -> Result<Partition> {
-    Ok(Partition::options().durability(Durability::Written).maintenance(Maintenance::Manual).open(directory)?)
+fn log_options() -> PartitionOptions {
+    Partition::options().durability(Durability::Written).maintenance(Maintenance::Manual)
 }
 
 /// A record whose value and length the compiler does not know, as in a real program.
@@ -174,6 +179,15 @@ fn record() -> Record<'static> {
 fn append<const COUNT: usize>(log: &Partition) -> Result<()> {
     for _ in 0..RECORDS / COUNT {
         log.append((0..COUNT).map(|_| record())).wait()?;
+    }
+    Ok(())
+}
+
+/// Appends records one by one, with a header that names their type, as in event sourcing.
+fn append_with_header(log: &Partition) -> Result<()> {
+    let headers = [Header { name: "event-type", value: Some(b"OrderPlaced") }];
+    for _ in 0..RECORDS {
+        log.append([record().headers(&headers)]).wait()?;
     }
     Ok(())
 }

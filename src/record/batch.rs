@@ -545,13 +545,19 @@ impl<'a> BatchRef<'a> {
     #[inline(always)]
     pub(crate) fn decode(&self, buffer: &[u8], position: usize, entries: &mut Vec<Entry>) -> Result<()> {
         if self.count() == 1
-            && self.attributes() == 0
+            && (self.attributes() == 0 || self.has_only_append_time())
             && let Some(entry) = decode_single(*self, position + FRAME_LEN)
         {
             entries.push(entry);
             return Ok(());
         }
         BatchRef::verified(buffer, position).decode_any(buffer, position, entries)
+    }
+
+    /// Whether the time of the append is the only attribute, and the first record has no other time.
+    #[inline(always)]
+    fn has_only_append_time(&self) -> bool {
+        self.attributes() == APPEND_TIME && self.base_timestamp() == self.max_timestamp().as_millis()
     }
 
     /// Like [`BatchRef::decode`]. It is kept out of the loop over batches of one record, which needs all registers.
@@ -600,7 +606,7 @@ pub(crate) struct Checksums {
 impl Checksums {
     /// For batches that have at most `len` bytes together.
     pub(crate) fn new(len: usize) -> Self {
-        Self { chain: vec![0; len.min(CHAIN_LEN_MAX)], len: 0, is_wrong: false }
+        Self { chain: Vec::with_capacity(len.min(CHAIN_LEN_MAX)), len: 0, is_wrong: false }
     }
 
     #[inline(always)]
@@ -610,12 +616,20 @@ impl Checksums {
             return;
         }
         if self.len + batch.bytes.len() > self.chain.len() {
-            (self.is_wrong, self.len) = (!self.are_good(), 0);
+            self.begin_chain();
         }
         let (covered, to) = (&batch.bytes[ATTRIBUTES..], &mut self.chain[self.len..self.len + batch.bytes.len()]);
         self.len += covered.len() + 4;
         put(to, covered.len(), (batch.crc() ^ RESTART).to_le_bytes());
         to[..covered.len()].copy_from_slice(covered);
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn begin_chain(&mut self) {
+        (self.is_wrong, self.len) = (!self.are_good(), 0);
+        // Only now, because a read without small batches needs no chain.
+        self.chain.resize(self.chain.capacity(), 0);
     }
 
     /// Whether all batches that were added have a good checksum.

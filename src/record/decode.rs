@@ -2,7 +2,7 @@
 //!
 //! Most records are *short*: they have a value and no headers, and their numbers take few bytes. They are decoded by a faster function than
 //! the others. Short records of one size and one time, with consecutive offsets, are a *run*: only the first one is decoded, and the others
-//! are compared with it. A short record that is alone in its batch has a function of its own. Tests and a fuzzer compare all these ways with
+//! are compared with it. A record that is alone in its batch has a function of its own. Tests and a fuzzer compare all these ways with
 //! the decoder in `naive.rs`.
 
 use super::Header;
@@ -34,8 +34,8 @@ pub(super) fn decode_records(batch: BatchRef<'_>, buffer: &[u8], start: usize, e
     (decoder.at as usize == start + batch.bytes.len() && decoder.next_offset <= batch.next_offset()).then_some(())
 }
 
-/// Decodes the only record of a batch that begins at `start` in its buffer. `None`: it is no short record with the offset and the timestamp
-/// of the batch, or it is wrong.
+/// Decodes the only record of a batch that begins at `start` in its buffer. `None`: it is long, has no value, has another offset or
+/// timestamp than the batch, or is wrong.
 #[inline(always)]
 pub(super) fn decode_single(batch: BatchRef<'_>, start: usize) -> Option<Entry> {
     let (record, start) = (batch.bytes.get(BATCH_HEADER_LEN..)?, start + BATCH_HEADER_LEN);
@@ -49,8 +49,7 @@ pub(super) fn decode_single(batch: BatchRef<'_>, start: usize) -> Option<Entry> 
     };
     let (value_len, at) = short_number(record, at - start)?;
     let (value, _) = Span::new(start + at, Some(value_len));
-    // The count of headers is the last byte.
-    let is_whole = body + len == record.len() && at + value_len + 1 == record.len() && record.ends_with(&[0]);
+    let is_whole = body + len == record.len() && check_headers(record, at + value_len).is_some();
     is_whole.then(|| Entry { offset: batch.base_offset(), timestamp: Timestamp::from_millis(batch.base_timestamp()), key, value })
 }
 
@@ -131,9 +130,7 @@ impl Decoder<'_> {
         let (offset_delta, at) = varint(record, at, 32).filter(|(number, _)| number & 1 == 0)?;
         let (key, at) = Span::decode(record, at)?;
         let (value, at) = Span::decode(record, at)?;
-        if record.get(at..)? != [0] {
-            check_headers(record, at)?;
-        }
+        check_headers(record, at)?;
         self.advance(end, offset_delta >> 1, unzigzag(timestamp_delta), key, value)
     }
 
@@ -280,28 +277,32 @@ impl Span {
     }
 }
 
-/// Decodes the header that begins at `at`. Returns the position behind it as well.
-fn header(from: &[u8], at: usize) -> Option<(Header<'_>, usize)> {
-    let (name, at) = Span::decode(from, at)?;
-    let (value, at) = Span::decode(from, at)?;
-    Some((Header { name: str::from_utf8(name.of(from)?).ok()?, value: value.of(from) }, at))
-}
-
 /// The headers whose count stands at `at`. They were checked.
 pub(super) fn headers(from: &[u8], at: usize) -> impl Iterator<Item = Header<'_>> {
     let (count, mut at) = varint(from, at, 32).unwrap_or_default();
     (0..count >> 1).map_while(move |_| {
-        let header;
-        (header, at) = self::header(from, at)?;
-        Some(header)
+        let (name, value_at) = Span::decode(from, at)?;
+        let (value, end) = Span::decode(from, value_at)?;
+        at = end;
+        Some(Header { name: str::from_utf8(name.of(from)?).ok()?, value: value.of(from) })
     })
 }
 
 /// Checks that there are as many headers from `at` on as their count says, and nothing more.
+#[inline(always)]
 fn check_headers(record: &[u8], at: usize) -> Option<()> {
+    let has_none = at + 1 == record.len() && record.ends_with(&[0]);
+    if has_none { Some(()) } else { check_each_header(record, at) }
+}
+
+#[cold]
+fn check_each_header(record: &[u8], at: usize) -> Option<()> {
     let (count, mut at) = varint(record, at, 32)?;
     for _ in 0..count >> 1 {
-        (_, at) = header(record, at)?;
+        let (name, value_at) = Span::decode(record, at)?;
+        // The test for ASCII is much faster.
+        name.of(record).filter(|name| name.is_ascii() || str::from_utf8(name).is_ok())?;
+        (_, at) = Span::decode(record, value_at)?;
     }
     (count & 1 == 0 && at == record.len()).then_some(())
 }

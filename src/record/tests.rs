@@ -8,6 +8,9 @@ use proptest::option;
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 
+/// The time of the append for the batches of these tests.
+const NOW: i64 = 1_400_000_000_000;
+
 const GOLDEN: [(&str, &[u8]); 5] = [
     ("plain", include_bytes!("../../tests/golden/batch-plain.bin")),
     ("gaps", include_bytes!("../../tests/golden/batch-gaps.bin")),
@@ -65,7 +68,7 @@ fn build_in(batch: &mut Batch, records: &[Plain], source: TimestampSource) -> Ve
         batch.push(&built);
         assert!(batch.framed_len() - len + FRAME_LEN + BATCH_HEADER_LEN <= built.framed_len_max());
     }
-    batch.finish(Timestamp::from_millis(1_400_000_000_000), source).unwrap();
+    batch.finish(Timestamp::from_millis(NOW), source).unwrap();
     batch.framed(records[0].offset)[FRAME_LEN..].to_vec()
 }
 
@@ -75,7 +78,7 @@ fn batches_of_kafka_python_are_read() {
     assert_eq!(real(golden("plain")).unwrap(), records);
     assert_eq!(real(golden("gaps")).unwrap(), [records[1].clone(), records[3].clone(), records[5].clone()]);
     assert_eq!(real(golden("producer")).unwrap(), records[..1]);
-    let appended = records.iter().map(|record| Plain { timestamp: 1_400_000_000_000, ..record.clone() });
+    let appended = records.iter().map(|record| Plain { timestamp: NOW, ..record.clone() });
     assert_eq!(real(golden("append-time")).unwrap(), appended.collect::<Vec<_>>());
     let error = read(golden("gzip"), 0..9).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unsupported);
@@ -190,7 +193,6 @@ fn damage_is_found() {
 #[test]
 fn a_batch_that_is_used_again_is_like_a_new_one() {
     use TimestampSource::{Append, Producer};
-    const NOW: i64 = 1_400_000_000_000;
     let steps: [(&[i64], _); 6] = [
         (&[NOW], Producer),
         (&[NOW], Append),
@@ -223,10 +225,14 @@ fn short_records_are_decoded_like_others() {
 
 #[test]
 fn single_records_are_decoded_like_others() {
-    for (key_len, value_len) in [(None, 0), (None, 1), (None, 64), (Some(0), 0), (Some(2), 3), (Some(64), 1)] {
-        let record = Plain { key: key_len.map(|len| vec![0; len]), value: Some(vec![0; value_len]), ..Plain::default() };
-        let batch = build(&[record], TimestampSource::Producer);
-        for (at, bit) in (COUNT..batch.len()).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
+    let lens = [(None, 0), (None, 1), (None, 64), (Some(0), 0), (Some(2), 3), (Some(64), 1)];
+    let plain =
+        lens.map(|(key, value)| Plain { key: key.map(|len| vec![0; len]), value: Some(vec![0; value]), ..Plain::default() });
+    let with_headers = Plain { headers: vec![("größe".into(), None), ("type".into(), Some(vec![0]))], ..plain[1].clone() };
+    let at_append = Plain { timestamp: NOW, ..plain[1].clone() };
+    let batches = plain.into_iter().chain([with_headers]).map(|record| build(&[record], TimestampSource::Producer));
+    for batch in batches.chain([build(&[at_append], TimestampSource::Append)]) {
+        for (at, bit) in (ATTRIBUTES..batch.len()).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
             let mut changed = batch.clone();
             changed[at] ^= 1 << bit;
             compare(&changed);
