@@ -192,7 +192,7 @@ fn another_process_finds_no_damage_at_any_moment() {
 /// These seeds have found faults. Other operations of the disk would give them another meaning, so `tests/planted.txt` has those faults.
 #[test]
 fn another_process_finds_no_damage_at_rare_moments() {
-    [1496, 2863, 3515, 22_341, 42_776, 98_905].into_iter().for_each(read_both);
+    [1496, 2863, 3515, 22_341, 42_776, 98_905, 30_173_014_179_978_796].into_iter().for_each(read_both);
 }
 
 #[test]

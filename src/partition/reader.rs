@@ -3,7 +3,7 @@
 use crate::disk::File;
 use crate::error::unless;
 use crate::partition::retention::SegmentFacts;
-use crate::partition::{Inner, Partition, Slot};
+use crate::partition::{Inner, Partition, REFRESHES_MAX, Slot};
 use crate::receipt::{Appended, Durability, Pending, Receipt};
 use crate::record::{Records, Timestamp};
 use crate::segment::{Frames, Name, Segment};
@@ -112,6 +112,7 @@ impl Partition {
         // A deletion moves the start first, and forgets the segments afterwards.
         let first = || inner.segments.lock().keys().next().copied();
         let changes = || (self.truncations(), inner.start(), first(), inner.purges.load(Ordering::Acquire));
+        let mut retries = 0;
         loop {
             let (before, end) = (changes(), inner.end.get());
             // A process that only reads may see a change in the files before it has heard of it. If a sync of the writer has failed,
@@ -119,6 +120,8 @@ impl Partition {
             let has_changed = || inner.end.get() < end || inner.refresh().is_ok() && changes() != before;
             match inner.look_again(&look) {
                 Err(error) if [ErrorKind::OutOfRange, ErrorKind::Corrupt].contains(&error.kind()) && has_changed() => {}
+                // Or not even that, if the lost records have come and gone during the look.
+                Err(error) if error.kind() == ErrorKind::OutOfRange && retries < REFRESHES_MAX => retries += 1,
                 result => return result,
             }
         }
