@@ -676,8 +676,13 @@ impl Segment {
         }
         let (mut frames, mut entries) = (Frames::new(HEADER_LEN), Vec::new());
         let (mut max_timestamp, mut last_append) = (Timestamp::from_millis(i64::MIN), 0);
-        // What lies behind damaged batches is found as well.
-        while let Some(frame) = frames.find(self, from)? {
+        while frames.position < from {
+            let Some(frame) = frames.next(self, from)? else {
+                // A damaged batch may have had the latest record, so a search by time must not pass over it.
+                max_timestamp = self.max_timestamp();
+                frames.skip(self, from)?;
+                continue;
+            };
             last_append = frame.time;
             let batch = frames.batch();
             let position = frames.batch_position();

@@ -470,7 +470,7 @@ impl Inner {
     }
 
     /// The same. Unless it `must_be_whole`, records may be missing between this offset and the next segment.
-    fn find_segment(&self, offset: u64, must_be_whole: bool) -> Result<Arc<Segment>> {
+    pub(super) fn find_segment(&self, offset: u64, must_be_whole: bool) -> Result<Arc<Segment>> {
         // A truncation may rename the file. The caller may have this lock already.
         let _cuts = self.cuts.read_recursive();
         self.shared.with_files(|| {
@@ -530,12 +530,13 @@ impl Inner {
         // Asked first, because the facts of a segment that grows are not kept.
         let grows = self.writer.lock().tails.iter().any(|tail| Arc::ptr_eq(tail, &segment));
         let is_last = self.segments.lock().range(base_offset + 1..).next().is_none();
-        let facts = SegmentFacts {
-            bytes: segment.file_len()?.into(),
-            // Nobody knows how old the batches behind damage are.
-            last_append: if is_last && segment.next_offset() < end { u32::MAX } else { segment.last_append() },
-            max_timestamp: segment.max_timestamp(),
+        let (last_append, max_timestamp) = if is_last && segment.next_offset() < end {
+            // Nobody knows the times of the batches behind damage.
+            (u32::MAX, Timestamp::from_millis(i64::MAX))
+        } else {
+            (segment.last_append(), segment.max_timestamp())
         };
+        let facts = SegmentFacts { bytes: segment.file_len()?.into(), last_append, max_timestamp };
         // Another file may have its place now.
         let is_same = |slot: &&mut Slot| !grows && std::ptr::eq(slot.open.as_ptr(), &*segment);
         if let Some(slot) = self.segments.lock().get_mut(&base_offset).filter(is_same) {
@@ -571,6 +572,26 @@ mod tests {
         let log = Partition::options().maintenance(Maintenance::Manual).open_in(SimDisk::new(1).root())?;
         for level in [Durability::Written, Durability::Durable] {
             assert!(!log.poll_readable(u64::MAX, level, std::task::Waker::noop())?);
+        }
+        Ok(())
+    }
+
+    /// After a kill, the index is made anew. After a torn write, the end of the file is searched anew as well.
+    #[test]
+    fn a_search_by_time_does_not_pass_over_damage() -> Result<()> {
+        for is_torn in [false, true] {
+            let (disk, options) = (SimDisk::new(1), Partition::options().maintenance(Maintenance::Manual));
+            let log = options.clone().open_in(disk.root())?;
+            for millis in 0..5 {
+                log.append([Record::new(&[1; 5000]).timestamp(Timestamp::from_millis(millis))]).wait()?;
+            }
+            let disk = disk.after_kill();
+            disk.flip_bit("/tail-1", 7000, 0)?;
+            if is_torn {
+                disk.flip_bit("/tail-1", 26_000, 0)?;
+            }
+            let found = options.open_in(disk.root())?.offset_for_time(Timestamp::from_millis(1));
+            assert_eq!(found.map_err(|error| error.kind()), Err(ErrorKind::Corrupt), "torn: {is_torn}");
         }
         Ok(())
     }
