@@ -100,6 +100,12 @@ impl Partition {
     pub fn repair(from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<Vec<Range<u64>>> {
         repair(Arc::new(RealDirectory::open(from)?), Arc::new(RealDirectory::create(to)?))
     }
+
+    /// The same on simulated disks.
+    #[cfg(fuzzing)]
+    pub fn repair_in(from: Arc<dyn Directory>, to: Arc<dyn Directory>) -> Result<Vec<Range<u64>>> {
+        repair(from, to)
+    }
 }
 
 const UNFINISHED: Name = Name::Tail(0);
@@ -133,11 +139,23 @@ impl Inner {
             let mut survey = Survey { end: self.sound_end()?, ..Survey::default() };
             survey.read(&self.directory).map(|()| survey.damage)
         })?;
+        if damage.is_empty() {
+            damage.extend(self.damage_without_loss());
+        }
         self.check_topic()?;
         // What was truncated meanwhile is not missing. A process that only reads does not know where the log was cut.
         let cut = self.cuts.read().since(truncations).filter(|_| self.shared.lock.is_some());
         damage.retain(|damage| cut.is_none_or(|cut| damage.offset < cut));
         Ok(damage)
+    }
+
+    /// What stops a writer or a reader although no record is missing: a file from an older copy, or damage among deleted records.
+    fn damage_without_loss(&self) -> Option<Damage> {
+        let (offset, known) = (self.start(), self.turn().damage.clone());
+        let error = known.or_else(|| self.find_segment(offset, false).err().filter(|_| offset < self.end.get()))?;
+        let message = format!("no record is known to be lost, but the log needs a repair: {error}");
+        let file = message.split([' ', ':']).find(|word| Name::parse(word).is_some()).unwrap_or("state").to_owned();
+        (error.kind() == ErrorKind::Corrupt).then_some(Damage { file, position: 0, offset, message })
     }
 
     /// The end of the log, or `None` if it ends before damage.
@@ -192,6 +210,13 @@ impl Survey<'_> {
                 names.sort_unstable_by_key(|name| Reverse(name.order()));
                 name = next_name(&mut names, last, limit);
             }
+            if let Some(Name::Complete(later) | Name::Merged(later, _)) = name
+                && later > self.next_offset
+                && let Some(tail) = next_tail(&**directory, &names, last).filter(|tail| tail.base_offset < later)
+            {
+                // The missing file is there, under the name that it had before it was complete.
+                name = Some(tail.name());
+            }
             let Some(name) = name.filter(|_| self.next_offset < limit) else {
                 return self.finish(&state, limit, last);
             };
@@ -222,7 +247,8 @@ impl Survey<'_> {
             let is_deleted = name.is_complete() && segment.file_len()? == 0;
             let header_damage = header_damage.filter(|_| !is_deleted);
             self.damage.extend(header_damage.map(|message| segment.damage(0, self.next_offset, message)));
-            self.read_segment(&segment, limit)?;
+            let end = if segment.has_header { None } else { end_of(name, &**directory, &names, last) };
+            self.read_segment(&segment, limit.min(end.unwrap_or(limit)))?;
         }
     }
 
@@ -238,8 +264,7 @@ impl Survey<'_> {
                 // The records are deleted, or behind the end.
                 continue;
             }
-            if !segment.has_header && base_offset.saturating_sub(self.next_offset) > u32::MAX.into() {
-                // Without the header, nothing protects the offset.
+            if !segment.has_header && base_offset != self.next_offset && self.is_misplaced(segment, &frames, len)? {
                 continue;
             }
             // Compressed records are as good as others.
@@ -254,6 +279,14 @@ impl Survey<'_> {
             self.place = Some((segment.name(), frames.position));
         }
         Ok(())
+    }
+
+    /// Whether the current batch, which has not the expected offset, has a wrong one. Without a header, only its neighbours can tell.
+    fn is_misplaced(&self, segment: &Segment, frames: &Frames, len: u32) -> Result<bool> {
+        let (batch, position, mut next) = (frames.batch(), frames.batch_position(), Frames::new(frames.position));
+        let has_no_gap = position > HEADER_LEN && self.place == Some((segment.name(), position));
+        let is_far = batch.base_offset().saturating_sub(self.next_offset) > u32::MAX.into();
+        Ok(has_no_gap || is_far || next.next(segment, len)?.is_some() && next.batch().base_offset() != batch.next_offset())
     }
 
     /// Notes that no batch has the offsets before `end`.
@@ -302,6 +335,24 @@ fn next_name(names: &mut Vec<Name>, last: Option<(u64, u64)>, limit: u64) -> Opt
         (Name::New(sequence) | Name::Tail(sequence), Some((last, _))) => sequence > last,
     };
     std::iter::from_fn(|| names.pop()).find(follows)
+}
+
+/// The first segment behind the last one that is not complete and can be opened. `names` are in reverse order.
+fn next_tail(directory: &dyn Directory, names: &[Name], last: Option<(u64, u64)>) -> Option<Arc<Segment>> {
+    let follows = |name: &&Name| !name.is_complete() && last.is_none_or(|(sequence, _)| name.order().1 > sequence);
+    let open = |name: &Name| Segment::open(directory.open_read_only(&name.to_string())?, *name);
+    names.iter().rev().filter(follows).find_map(|name| open(name).ok())
+}
+
+/// Where a segment ends whose header is damaged. Nothing protects its offsets, and a wrong one must not hide the `later` files.
+fn end_of(name: Name, directory: &dyn Directory, later: &[Name], last: Option<(u64, u64)>) -> Option<u64> {
+    let complete = later.iter().filter(|name| name.is_complete()).map(|name| name.order().1);
+    let tail = next_tail(directory, later, last).map(|tail| tail.base_offset);
+    match name {
+        Name::Merged(_, end) => Some(end),
+        Name::Complete(start) => complete.chain(tail).filter(|next| *next > start).min(),
+        Name::New(_) | Name::Tail(_) => tail,
+    }
 }
 
 /// A new log that gets the good batches of a damaged one. Each of its files has what was in one file before.
@@ -368,6 +419,94 @@ mod tests {
         let log = options().open_in(disk.root()).expect("the disk is empty");
         (0..300).for_each(|_| drop(log.append([Record::new("x")])));
         (disk, log)
+    }
+
+    fn offsets(log: &Partition) -> Result<Vec<u64>> {
+        let records = log.read(log.log_start_offset()).collect::<Result<Vec<_>>>()?;
+        Ok(records.iter().flatten().map(|record| record.offset()).collect())
+    }
+
+    /// The offsets that are lost, and those of the copy.
+    fn repaired(disk: &SimDisk) -> Result<(Vec<u64>, Vec<u64>)> {
+        let copy = SimDisk::new(2);
+        let lost = repair(disk.root(), copy.root())?;
+        Ok((lost.into_iter().flatten().collect(), offsets(&options().open_in(copy.root())?)?))
+    }
+
+    /// Where the batch with this index lies in a file of `log`.
+    fn position(index: u64) -> u64 {
+        u64::from(HEADER_LEN) + 88 * index + FRAME_LEN as u64
+    }
+
+    /// Two backups have gone to one directory, and the second one has deleted nothing.
+    #[test]
+    fn a_file_of_an_older_backup_does_not_replace_a_complete_one() -> Result<()> {
+        for (first_end, end) in [(10, 60), (10, 300), (60, 100)] {
+            let (disk, backup) = (SimDisk::new(1), SimDisk::new(2));
+            for count in [first_end, end - first_end] {
+                let log = options().open_in(disk.root())?;
+                (0..count).for_each(|_| drop(log.append([Record::new("x")])));
+                log.close()?;
+                for (path, len) in disk.files() {
+                    let mut bytes = vec![0; len as usize];
+                    disk.root().open(&path[1..])?.read_at(&mut bytes, 0)?;
+                    backup.root().create(&path[1..])?.write_at(&bytes, 0)?;
+                }
+            }
+            let (old, all) = (Name::Tail(1 + first_end / 46).to_string(), Vec::from_iter(0..end));
+            assert!(options().open_in(backup.root()).unwrap_err().to_string().contains(&old));
+            let viewer = options().open_with(backup.root(), None)?;
+            assert!(viewer.verify()?.iter().map(|damage| &damage.file).eq([&old]));
+            assert_eq!(offsets(&viewer)?, all);
+            assert_eq!(repaired(&backup)?, (vec![], all));
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn a_complete_file_is_found_under_its_earlier_name() -> Result<()> {
+        let (disk, log) = log();
+        log.close()?;
+        disk.root().rename(&Name::Complete(46).to_string(), "tail-2")?;
+        assert_eq!(repaired(&disk)?, (vec![], Vec::from_iter(0..300)));
+        Ok(())
+    }
+
+    #[test]
+    fn a_wrong_offset_behind_a_damaged_header_loses_only_its_batch() -> Result<()> {
+        let (disk, log) = log();
+        log.close()?;
+        let file = format!("/{}", Name::Complete(46));
+        disk.flip_bit(&file, 32, 0)?;
+        for (index, bit) in [0, 20, 45].into_iter().flat_map(|index| [0, 1, 3, 4, 6, 20, 40].map(|bit| (index, bit))) {
+            let disk = disk.after_kill();
+            disk.flip_bit(&file, position(index) + 7 - bit / 8, bit as u8 % 8)?;
+            assert_eq!(repaired(&disk)?, (0..300).partition(|offset| *offset == 46 + index), "batch {index}, bit {bit}");
+        }
+        // This one has no good neighbour.
+        disk.flip_bit(&file, position(44) + 30, 0)?;
+        disk.flip_bit(&file, position(45) + 5, 0)?;
+        assert_eq!(repaired(&disk)?.0, [90, 91]);
+        // Only the batch before shows that this one is wrong.
+        disk.flip_bit("/tail-7", 32, 0)?;
+        disk.flip_bit("/tail-7", position(23) + 5, 0)?;
+        assert_eq!(repaired(&disk)?.0, [90, 91, 299]);
+        Ok(())
+    }
+
+    #[test]
+    fn damage_among_deleted_records_is_listed_if_it_stops_readers() -> Result<()> {
+        let (disk, log) = log();
+        log.delete_records(10)?;
+        log.close()?;
+        let (file, len) = disk.files().remove(0);
+        for (position, is_readable) in [(position(3), true), (len - 1, false)] {
+            disk.flip_bit(&file, position, 0)?;
+            let log = options().open_in(disk.root())?;
+            assert_eq!((offsets(&log).is_ok(), log.verify()?.is_empty()), (is_readable, is_readable));
+        }
+        assert_eq!(repaired(&disk)?, (vec![], Vec::from_iter(10..300)));
+        Ok(())
     }
 
     #[test]

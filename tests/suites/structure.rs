@@ -163,6 +163,7 @@ fn each_public_item_has_a_short_first_line_and_an_example() {
             }
             let block = blocks[blocks.len() - 1];
             let is_pub = line.starts_with("pub ") && !line.starts_with("pub use ") && !line.starts_with("pub mod ");
+            let is_pub = is_pub && !docs.contains(&"#[cfg(fuzzing)]");
             let needs_example = is_pub && !block.starts_with("pub struct ") || block == "setters! {" && line.contains(" => ");
             if needs_example && !docs.iter().any(|doc| doc.starts_with("/// ```") || doc.contains("example!(")) {
                 problems.push(format!("{}: no example: {line}", path.display()));
