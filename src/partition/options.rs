@@ -360,6 +360,12 @@ impl PartitionOptions {
         self.open_with(Arc::new(RealDirectory::open(path)?), None)
     }
 
+    /// The same on a simulated disk.
+    #[cfg(fuzzing)]
+    pub fn open_read_only_in(self, directory: Arc<dyn Directory>) -> Result<Partition> {
+        self.open_with(directory, None)
+    }
+
     pub(crate) fn open_with(self, directory: Arc<dyn Directory>, lock: Option<Lock>) -> Result<Partition> {
         let shared = Shared::start(self.shared, lock)?;
         Partition::open_shared(directory, TopicPartition::default(), self.settings, &shared)
