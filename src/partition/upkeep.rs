@@ -265,10 +265,12 @@ impl Inner {
     fn sync_files(&self, upkeep: &mut Upkeep, unsynced: Unsynced) -> Result<()> {
         let Unsynced { tails, mark, mark_file, times: (time, time_of_day), bytes } = unsynced;
         let (active, full) = tails.split_last().expect("there is one");
-        let is_synced = upkeep.state.synced.is_some_and(|synced| synced.mark == mark);
+        // A file from an older backup may still have its first name. Only a sync changes that, and `rest` waits for it.
+        let is_synced =
+            upkeep.state.synced.is_some_and(|synced| synced.mark == mark) && tails.iter().all(|tail| tail.was_synced());
         let mut left = bytes;
         let mut sync = |directory: &dyn Directory| {
-            for segment in full.iter().filter(|segment| segment.synced() < segment.end()) {
+            for segment in full.iter().filter(|segment| segment.synced() < segment.end() || !segment.was_synced()) {
                 segment.sync(directory)?;
                 // So that appends have to wait as late as possible.
                 let synced = u64::from(segment.end() - segment.synced()).min(left);
