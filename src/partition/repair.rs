@@ -152,7 +152,9 @@ impl Inner {
     /// What stops a writer or a reader although no record is missing: a file from an older copy, or damage among deleted records.
     fn damage_without_loss(&self) -> Option<Damage> {
         let (offset, known) = (self.start(), self.turn().damage.clone());
-        let error = known.or_else(|| self.find_segment(offset, false).err().filter(|_| offset < self.end.get()))?;
+        let firsts = self.base_offsets().into_iter().map(|base_offset| base_offset.max(offset));
+        let error =
+            known.or_else(|| firsts.filter(|at| *at < self.end.get()).find_map(|at| self.find_segment(at, false).err()))?;
         let message = format!("no record is known to be lost, but the log needs a repair: {error}");
         let file = message.split([' ', ':']).find(|word| Name::parse(word).is_some()).unwrap_or("state").to_owned();
         (error.kind() == ErrorKind::Corrupt).then_some(Damage { file, position: 0, offset, message })
@@ -265,6 +267,10 @@ impl Survey<'_> {
                 continue;
             }
             if !segment.has_header && base_offset != self.next_offset && self.is_misplaced(segment, &frames, len)? {
+                continue;
+            }
+            if base_offset < self.next_offset && self.copy.as_ref().is_some_and(|copy| copy.segment.is_some()) {
+                // The copy has some of these offsets already, from a file of another backup.
                 continue;
             }
             // Compressed records are as good as others.
@@ -438,6 +444,34 @@ mod tests {
         u64::from(HEADER_LEN) + 88 * index + FRAME_LEN as u64
     }
 
+    fn copy_files(from: &SimDisk, to: &SimDisk) -> Result<()> {
+        from.files().iter().try_for_each(|(path, len)| {
+            let mut bytes = vec![0; *len as usize];
+            from.root().open(&path[1..])?.read_at(&mut bytes, 0)?;
+            to.root().create(&path[1..])?.write_at(&bytes, 0)
+        })
+    }
+
+    /// Between two backups, the log was truncated and has got other batches.
+    #[test]
+    fn files_that_overlap_are_damage_and_give_a_sound_copy() -> Result<()> {
+        let (disk, backup) = (SimDisk::new(1), SimDisk::new(2));
+        for (batch_len, batch_count) in [(3, 7), (2, 20)] {
+            let log = options().open_in(disk.root())?;
+            log.truncate(6)?;
+            (0..batch_count).for_each(|_| drop(log.append(vec![Record::new(&vec![0; 1800 / batch_len]); batch_len])));
+            log.close()?;
+            copy_files(&disk, &backup)?;
+        }
+        backup.root().remove("tail-4")?;
+        let log = options().open_in(backup.root())?;
+        assert!(offsets(&log).is_err() && !log.verify()?.is_empty());
+        drop(log);
+        let (lost, kept) = repaired(&backup)?;
+        assert_eq!(lost.len() + kept.len(), 46);
+        Ok(())
+    }
+
     /// Two backups have gone to one directory, and the second one has deleted nothing.
     #[test]
     fn a_file_of_an_older_backup_does_not_replace_a_complete_one() -> Result<()> {
@@ -447,11 +481,7 @@ mod tests {
                 let log = options().open_in(disk.root())?;
                 (0..count).for_each(|_| drop(log.append([Record::new("x")])));
                 log.close()?;
-                for (path, len) in disk.files() {
-                    let mut bytes = vec![0; len as usize];
-                    disk.root().open(&path[1..])?.read_at(&mut bytes, 0)?;
-                    backup.root().create(&path[1..])?.write_at(&bytes, 0)?;
-                }
+                copy_files(&disk, &backup)?;
             }
             let (old, all) = (Name::Tail(1 + first_end / 46).to_string(), Vec::from_iter(0..end));
             assert!(options().open_in(backup.root()).unwrap_err().to_string().contains(&old));
@@ -459,6 +489,22 @@ mod tests {
             assert!(viewer.verify()?.iter().map(|damage| &damage.file).eq([&old]));
             assert_eq!(offsets(&viewer)?, all);
             assert_eq!(repaired(&backup)?, (vec![], all));
+        }
+        Ok(())
+    }
+
+    /// Otherwise `close` would wait for that for ever.
+    #[test]
+    fn a_synced_file_that_has_its_first_name_is_renamed() -> Result<()> {
+        let (disk, log) = log();
+        log.flush().wait()?;
+        for number in [3, 7] {
+            let disk = disk.after_kill();
+            disk.root().rename(&format!("tail-{number}"), &format!("new-{number}"))?;
+            let log = std::mem::ManuallyDrop::new(options().open_in(disk.root())?);
+            log.maintain()?;
+            assert!(!disk.root().names()?.contains(&format!("new-{number}")));
+            log.close()?;
         }
         Ok(())
     }
