@@ -24,6 +24,7 @@ type Entry = (u64, u32);
 enum Ending {
     Truncated,
     Closed,
+    Synced,
     Unsynced,
     Deleted,
     Compacted,
@@ -36,14 +37,16 @@ struct Sample {
     appended: Vec<Entry>,
     /// By the file `state`, the log has at least these offsets. `None`: this file is damaged.
     durable: Option<Range<u64>>,
-    /// A name may say that a file was synced which was not. Or a segment has two files, and a reader takes another one than `repair`.
+    /// A segment may have two files. A reader can then take another one than `repair`.
     has_wrong_names: bool,
 }
 
 /// Logs with several segments. Only segments of several pages have entries in their index.
 static SAMPLES: LazyLock<Vec<Sample>> = LazyLock::new(|| {
     use Ending::*;
-    [1, 2].map(|pages| [Truncated, Closed, Unsynced, Deleted, Compacted].map(|ending| sample(pages, ending).unwrap())).concat()
+    [1, 2]
+        .map(|pages| [Truncated, Closed, Synced, Unsynced, Deleted, Compacted].map(|ending| sample(pages, ending).unwrap()))
+        .concat()
 });
 
 fuzz_target!(|input: &[u8]| {
@@ -84,7 +87,7 @@ fn sample(pages: usize, ending: Ending) -> Result<Sample> {
         log.truncate(36)?;
         log.append([Record::new("last").timestamp(Timestamp::from_millis(36))]).wait()?;
     }
-    if ending != Ending::Unsynced {
+    if ![Ending::Synced, Ending::Unsynced].contains(&ending) {
         log.maintain()?;
     }
     // Deleted records can come back if the file `state` is damaged.
@@ -108,6 +111,7 @@ fn damaged(mut sample: Sample, edits: &[u8]) -> Result<Sample> {
         let file = disk.open(name)?;
         // Most edits shall hit what is there.
         let position = u64::from(u16::from_le_bytes([edit[2], edit[3]])) % (file.len()? + 256);
+        let earlier_name = format!("{}-{}", ["new", "tail"][usize::from(edit[3] % 2)], edit[2] % 8);
         match edit[1] {
             0 => disk.remove(name)?,
             1 => {
@@ -115,12 +119,12 @@ fn damaged(mut sample: Sample, edits: &[u8]) -> Result<Sample> {
                 sample.durable.take_if(|_| other == "state");
                 disk.rename(name, other)?;
             }
-            2 => disk.rename(name, &format!("tail-{}", edit[2]))?,
+            2 => disk.rename(name, &earlier_name)?,
             3 => {
                 // A backup has kept the file under an earlier name as well.
                 let mut bytes = vec![0; file.len()? as usize];
                 file.read_at(&mut bytes, 0)?;
-                disk.create(&format!("{}-{}", ["new", "tail"][usize::from(edit[3] % 2)], edit[2] % 8))?.write_at(&bytes, 0)?;
+                disk.create(&earlier_name)?.write_at(&bytes, 0)?;
             }
             4 => file.truncate(position)?,
             5..32 => {
@@ -184,8 +188,7 @@ fn append(sample @ Sample { disk, .. }: &Sample) {
     let Some(added) = unless_damaged(log.append([Record::new("new")]).wait()) else { return assert!(is_damaged) };
     assert_eq!(added.offset(), end);
     drop(log);
-    let Some(log) = unless_damaged(options().open_in(disk.root())) else { return assert!(is_damaged && sample.has_wrong_names) };
-    let (mut again, is_damaged_again) = read(&log, 0);
+    let (mut again, is_damaged_again) = read(&options().open_in(disk.root()).unwrap(), 0);
     if !is_damaged {
         assert_eq!(again.pop(), Some((end, checksum(b"new"))));
     }
