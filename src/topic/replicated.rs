@@ -34,7 +34,8 @@ impl Topic {
 
 /// The names of a copy of a partition: the one that is used, the one that takes its place, and the one that is removed.
 fn names_of_copies(partition: u32) -> [String; 3] {
-    [partition.to_string(), format!("{partition}-new"), format!("{partition}-old")]
+    // Not `0-old`: an operator may keep files under such a name.
+    [partition.to_string(), format!("{partition}~new"), format!("{partition}~old")]
 }
 
 /// Finishes a replacement that a crash has cut off, or takes it back.
