@@ -470,7 +470,7 @@ impl Inner {
     }
 
     /// The same. Unless it `must_be_whole`, records may be missing between this offset and the next segment.
-    pub(super) fn find_segment(&self, offset: u64, must_be_whole: bool) -> Result<Arc<Segment>> {
+    fn find_segment(&self, offset: u64, must_be_whole: bool) -> Result<Arc<Segment>> {
         // A truncation may rename the file. The caller may have this lock already.
         let _cuts = self.cuts.read_recursive();
         self.shared.with_files(|| {

@@ -7,6 +7,7 @@ use crate::disk::{Directory, RealDirectory, Window};
 use crate::error::unless;
 use crate::partition::state::StateFile;
 use crate::partition::{Inner, Partition, REFRESHES_MAX};
+use crate::receipt::Durability;
 use crate::record::{BatchRef, FRAME_LEN, TopicPartition, empty_batch};
 use crate::schedule::{self, Maintenance};
 use crate::segment::{Damage, Frames, HEADER_LEN, Name, Rest, Segment};
@@ -152,12 +153,13 @@ impl Inner {
     /// What stops a writer or a reader although no record is missing: a file from an older copy, or damage among deleted records.
     fn damage_without_loss(&self) -> Option<Damage> {
         let (offset, known) = (self.start(), self.turn().damage.clone());
-        let firsts = self.base_offsets().into_iter().map(|base_offset| base_offset.max(offset));
-        let error =
-            known.or_else(|| firsts.filter(|at| *at < self.end.get()).find_map(|at| self.find_segment(at, false).err()))?;
+        let log = Partition { inner: self.this.upgrade()? };
+        let read = |at: u64| log.read(at).until(at.saturating_add(1)).level(Durability::Written).next()?.err();
+        let errors = self.base_offsets().into_iter().filter_map(|base_offset| read(base_offset.max(offset)));
+        let error = known.into_iter().chain(errors).find(|error| error.kind() == ErrorKind::Corrupt)?;
         let message = format!("no record is known to be lost, but the log needs a repair: {error}");
         let file = message.split([' ', ':']).find(|word| Name::parse(word).is_some()).unwrap_or("state").to_owned();
-        (error.kind() == ErrorKind::Corrupt).then_some(Damage { file, position: 0, offset, message })
+        Some(Damage { file, position: 0, offset, message })
     }
 
     /// The end of the log, or `None` if it ends before damage.
@@ -212,12 +214,13 @@ impl Survey<'_> {
                 names.sort_unstable_by_key(|name| Reverse(name.order()));
                 name = next_name(&mut names, last, limit);
             }
+            let mut end = None;
             if let Some(Name::Complete(later) | Name::Merged(later, _)) = name
                 && later > self.next_offset
                 && let Some(tail) = next_tail(&**directory, &names, last).filter(|tail| tail.base_offset < later)
             {
                 // The missing file is there, under the name that it had before it was complete.
-                name = Some(tail.name());
+                (name, end) = (Some(tail.name()), Some(later));
             }
             let Some(name) = name.filter(|_| self.next_offset < limit) else {
                 return self.finish(&state, limit, last);
@@ -249,7 +252,9 @@ impl Survey<'_> {
             let is_deleted = name.is_complete() && segment.file_len()? == 0;
             let header_damage = header_damage.filter(|_| !is_deleted);
             self.damage.extend(header_damage.map(|message| segment.damage(0, self.next_offset, message)));
-            let end = if segment.has_header { None } else { end_of(name, &**directory, &names, last) };
+            if !segment.has_header {
+                end = end_of(name, &**directory, &names, last);
+            }
             self.read_segment(&segment, limit.min(end.unwrap_or(limit)))?;
         }
     }
@@ -357,7 +362,7 @@ fn end_of(name: Name, directory: &dyn Directory, later: &[Name], last: Option<(u
     match name {
         Name::Merged(_, end) => Some(end),
         Name::Complete(start) => complete.chain(tail).filter(|next| *next > start).min(),
-        Name::New(_) | Name::Tail(_) => tail,
+        Name::New(_) | Name::Tail(_) => tail.filter(|next| last.is_none_or(|(_, start)| *next >= start)),
     }
 }
 
@@ -413,7 +418,8 @@ impl Copy {
 mod tests {
     use super::*;
     use crate::disk::{Fault, Operation, SimDisk};
-    use crate::{PartitionOptions, Record};
+    use crate::{Compaction, PartitionOptions, Record};
+    use std::time::Duration;
 
     fn options() -> PartitionOptions {
         Partition::options().segment_bytes_max(4096).batch_bytes_max(2048).maintenance(Maintenance::Manual)
@@ -469,6 +475,37 @@ mod tests {
         drop(log);
         let (lost, kept) = repaired(&backup)?;
         assert_eq!(lost.len() + kept.len(), 46);
+        Ok(())
+    }
+
+    #[test]
+    fn truncated_records_of_an_older_backup_are_not_read() -> Result<()> {
+        let (disk, log) = log();
+        log.maintain()?;
+        let backup = disk.after_kill();
+        log.truncate(50)?;
+        copy_files(&disk, &backup)?;
+        let reads: Vec<_> = options().open_with(backup.root(), None)?.read(46).map(|records| Some(records.ok()?.len())).collect();
+        assert_eq!(reads, [Some(4), None]);
+        Ok(())
+    }
+
+    #[test]
+    fn a_damaged_merged_file_does_not_replace_its_originals() -> Result<()> {
+        let (disk, backup) = (SimDisk::new(1), SimDisk::new(2));
+        let log = options().compaction(Compaction::ByKey(Duration::from_secs(1))).open_in(disk.root())?;
+        for _ in 0..2 {
+            (0..200).for_each(|_| drop(log.append([Record::new("x").key("k")])));
+            log.maintain()?;
+            copy_files(&disk, &backup)?;
+        }
+        backup.root().remove("tail-5")?;
+        options().open_in(backup.after_kill().root())?;
+        let files = backup.files();
+        assert!(matches!(Name::parse(&files[0].0[1..]), Some(Name::Merged(..))), "{files:?}");
+        backup.flip_bit(&files[0].0, position(0), 0)?;
+        assert_eq!(options().open_in(backup.root()).unwrap_err().kind(), ErrorKind::Corrupt);
+        assert_eq!(backup.files(), files);
         Ok(())
     }
 
