@@ -509,6 +509,16 @@ mod tests {
         Ok(())
     }
 
+    #[test]
+    fn a_file_that_is_also_there_under_its_first_name_counts_once() -> Result<()> {
+        let (disk, log) = log();
+        let backup = disk.after_kill();
+        log.flush().wait()?;
+        copy_files(&disk, &backup)?;
+        assert_eq!(offsets(&options().open_in(backup.root())?)?.len(), 300);
+        Ok(())
+    }
+
     /// Two backups have gone to one directory, and the second one has deleted nothing.
     #[test]
     fn a_file_of_an_older_backup_does_not_replace_a_complete_one() -> Result<()> {
