@@ -234,6 +234,7 @@ fn repair(sample @ Sample { disk, .. }: &Sample) {
 fn change(sample @ Sample { disk, .. }: &Sample, act: impl Fn(&Partition) -> Result<()>, keeps: impl Fn(u64) -> bool) {
     let (Some(durable), before) = (&sample.durable, disk.after_kill()) else { return };
     let Some(log) = unless_damaged(options().compaction(BY_KEY).open_in(disk.root())) else { return };
+    let removed = log.recovery_report().unwrap().removed_files;
     let is_wrong_offset = |error: &Error| matches!(error.kind(), ErrorKind::OutOfRange | ErrorKind::InvalidInput);
     unless_damaged(act(&log).or_else(|error| if is_wrong_offset(&error) { Ok(()) } else { Err(error) }));
     let _ = log.close();
@@ -242,6 +243,10 @@ fn change(sample @ Sample { disk, .. }: &Sample, act: impl Fn(&Partition) -> Res
         Partition::repair_in(disk.root(), copy.root()).unwrap();
         read(&options().open_in(copy.root()).unwrap(), 0).0
     };
+    if sample.has_wrong_names {
+        // By such a name, a file was never synced, and so it may be removed.
+        removed.iter().filter(|name| name.starts_with("new-")).for_each(|name| before.root().remove(name).unwrap());
+    }
     let (after, before) = (saved(disk), LazyLock::new(|| saved(&before)));
     for entry in sample.appended.iter().filter(|(offset, _)| durable.contains(offset) && keeps(*offset)) {
         assert!(after.contains(entry) || !before.contains(entry), "offset {} was good, and is lost now", entry.0);
