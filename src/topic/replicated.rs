@@ -52,3 +52,20 @@ pub(super) fn finish_renewal(topic: &dyn Directory, partition: u32) -> Result<()
     }
     if exists(&new)? { topic.remove_directory(&new) } else { Ok(()) }
 }
+
+#[cfg(all(test, feature = "sim"))]
+mod tests {
+    use super::*;
+    use crate::disk::SimDisk;
+
+    #[test]
+    fn directories_of_an_operator_stay() -> Result<()> {
+        for left_over in ["0~new", "0~old"] {
+            let topic = SimDisk::new(1).root();
+            ["0", "0-new", "0-old", left_over].iter().try_for_each(|name| topic.create_directory(name).map(drop))?;
+            finish_renewal(&*topic, 0)?;
+            assert_eq!(topic.names()?, ["0", "0-new", "0-old"]);
+        }
+        Ok(())
+    }
+}
