@@ -82,6 +82,10 @@ fn sample(pages: usize, ending: Ending) -> Result<Sample> {
         let small = Record::new(&value[..1]).key(&value[..1]).timestamp(time + Duration::from_millis(1));
         let level = if ending == Ending::Unsynced && offset > 12 { Durability::Written } else { Durability::Durable };
         log.append_with(level, [large, small]).wait()?;
+        if ending == Ending::Compacted && offset == 20 {
+            // The next compaction merges the files that this one has made small.
+            log.maintain()?;
+        }
     }
     if ending == Ending::Truncated {
         log.truncate(36)?;
@@ -90,6 +94,8 @@ fn sample(pages: usize, ending: Ending) -> Result<Sample> {
     if ![Ending::Synced, Ending::Unsynced].contains(&ending) {
         log.maintain()?;
     }
+    let has_merged_file = disk.root().names()?.iter().any(|name| name.contains("-0"));
+    assert_eq!(has_merged_file, ending == Ending::Compacted);
     // Deleted records can come back if the file `state` is damaged.
     let (appended, _) = read(&log, 0);
     match ending {
