@@ -33,6 +33,8 @@ pub struct Error(Arc<Inner>);
 struct Inner {
     kind: ErrorKind,
     message: String,
+    /// The name of a damaged file, and the position in it.
+    damaged_at: Option<(String, u64)>,
 }
 
 /// What the caller can do about an [`Error`].
@@ -108,7 +110,16 @@ impl Error {
     /// assert_eq!(error.to_string(), "the quota is used up");
     #[doc = example!(end)]
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self(Arc::new(Inner { kind, message: message.into() }))
+        Self(Arc::new(Inner { kind, message: message.into(), damaged_at: None }))
+    }
+
+    /// An error about the bytes at a position of a file.
+    pub(crate) fn damaged(message: String, file: String, position: u64) -> Self {
+        Self(Arc::new(Inner { kind: ErrorKind::Corrupt, message, damaged_at: Some((file, position)) }))
+    }
+
+    pub(crate) fn damaged_at(&self) -> Option<(String, u64)> {
+        self.0.damaged_at.clone()
     }
 
     /// For the macro `error!`. This keeps the work out of the functions that can fail.
@@ -140,7 +151,7 @@ impl Error {
     #[doc = example!(end)]
     #[must_use]
     pub fn at(self, place: impl fmt::Display) -> Self {
-        Self::format(self.0.kind, format_args!("{place}: {}", self.0.message))
+        Self(Arc::new(Inner { kind: self.kind(), message: format!("{place}: {self}"), damaged_at: self.damaged_at() }))
     }
 }
 

@@ -11,7 +11,7 @@
 use crate::disk::{Directory, FILE_LEN_MAX, File, Reservation, Window};
 use crate::record::{BATCH_HEADER_LEN, BatchRef, Checksums, Entry, FRAME_ALIGN, FRAME_LEN, Records, Timestamp, TopicPartition};
 use crate::schedule::{Maintenance, Schedule, Work};
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, Result};
 use parking_lot::{Mutex, RwLock};
 use std::cmp::Reverse;
 use std::fmt;
@@ -114,7 +114,7 @@ impl fmt::Display for Damage {
 
 impl From<Damage> for Error {
     fn from(damage: Damage) -> Self {
-        Self::new(ErrorKind::Corrupt, damage.to_string())
+        Self::damaged(damage.to_string(), damage.file, damage.position)
     }
 }
 
@@ -229,7 +229,7 @@ impl Segment {
     pub(crate) fn open(file: Arc<dyn File>, name: Name) -> Result<Arc<Self>> {
         match Self::open_damaged(file, name)? {
             (segment, None) => Ok(segment),
-            (_, Some(message)) => Err(error!(Corrupt, "{name}: {message}")),
+            (_, Some(message)) => Err(Error::damaged(format!("{name}: {message}"), name.to_string(), 0)),
         }
     }
 

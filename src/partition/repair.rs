@@ -5,6 +5,7 @@
 
 use crate::disk::{Directory, RealDirectory, Window};
 use crate::error::unless;
+use crate::partition::recovery::Plan;
 use crate::partition::state::StateFile;
 use crate::partition::{Inner, Partition, REFRESHES_MAX};
 use crate::receipt::Durability;
@@ -156,10 +157,15 @@ impl Inner {
         let log = Partition { inner: self.this.upgrade()? };
         let read = |at: u64| log.read(at).until(at.saturating_add(1)).level(Durability::Written).next()?.err();
         let errors = self.base_offsets().into_iter().filter_map(|base_offset| read(base_offset.max(offset)));
-        let error = known.into_iter().chain(errors).find(|error| error.kind() == ErrorKind::Corrupt)?;
+        // Readers leave this check to the writer, because it reads whole files.
+        let merged = self.shared.with_files(|| {
+            let open = |name| Segment::open(self.open_file(name)?, name);
+            Plan::make(&StateFile::read(self.directory.clone())?, false, open)?.check_merged(open)
+        });
+        let error = known.into_iter().chain(merged.err()).chain(errors).find(|error| error.kind() == ErrorKind::Corrupt)?;
         let message = format!("no record is known to be lost, but the log needs a repair: {error}");
-        let file = message.split([' ', ':']).find(|word| Name::parse(word).is_some()).unwrap_or("state").to_owned();
-        Some(Damage { file, position: 0, offset, message })
+        let (file, position) = error.damaged_at().unwrap_or(("state".to_owned(), 0));
+        Some(Damage { file, position, offset, message })
     }
 
     /// The end of the log, or `None` if it ends before damage.
@@ -506,6 +512,76 @@ mod tests {
         backup.flip_bit(&files[0].0, position(0), 0)?;
         assert_eq!(options().open_in(backup.root()).unwrap_err().kind(), ErrorKind::Corrupt);
         assert_eq!(backup.files(), files);
+        Ok(())
+    }
+
+    /// A compaction has ended before it could remove the originals. Then the first batch of the merged file was damaged.
+    fn damaged_beside_originals(log_start: u64) -> Result<(SimDisk, String)> {
+        let disk = SimDisk::new(1);
+        let log = options().compaction(Compaction::ByKey(Duration::from_secs(1))).open_in(disk.root())?;
+        log.append([Record::new("x").key("first")]).wait()?;
+        (1..200).for_each(|_| drop(log.append([Record::new("x").key("k")])));
+        log.maintain()?;
+        log.delete_records(log_start)?;
+        (200..400).for_each(|_| drop(log.append([Record::new("x").key("k")])));
+        disk.inject(Fault::new(Operation::Remove));
+        log.maintain().unwrap_err();
+        let disk = disk.after_kill();
+        let (path, _) = disk.files().remove(0);
+        assert!(matches!(Name::parse(&path[1..]), Some(Name::Merged(..))), "{path}");
+        disk.flip_bit(&path, position(0) + 65, 0)?;
+        assert_eq!(options().open_in(disk.root()).unwrap_err().kind(), ErrorKind::Corrupt);
+        Ok((disk, path[1..].to_owned()))
+    }
+
+    #[test]
+    fn damage_among_deleted_records_is_listed_if_it_stops_the_writer() -> Result<()> {
+        let (disk, merged) = damaged_beside_originals(1)?;
+        let damage = options().open_with(disk.root(), None)?.verify()?;
+        assert!(damage.iter().map(|damage| (&damage.file, damage.position)).eq([(&merged, HEADER_LEN.into())]), "{damage:?}");
+        assert!(repaired(&disk)?.0.is_empty());
+        Ok(())
+    }
+
+    /// This is the advice of docs/tool.md.
+    #[test]
+    fn the_originals_count_again_without_the_merged_file() -> Result<()> {
+        let (disk, merged) = damaged_beside_originals(0)?;
+        assert_eq!(repaired(&disk)?.0, [0]);
+        disk.root().remove(&merged)?;
+        assert_eq!(options().open_with(disk.root(), None)?.verify()?, []);
+        assert_eq!(offsets(&options().open_in(disk.root())?)?[0], 0);
+        Ok(())
+    }
+
+    /// A closed log that has these values, each in a batch of its own.
+    fn log_of(value: &[u8], count: usize) -> Result<SimDisk> {
+        let disk = SimDisk::new(1);
+        let log = options().open_in(disk.root())?;
+        (0..count).for_each(|_| drop(log.append([Record::new(value)])));
+        log.close().map(|()| disk)
+    }
+
+    /// It has the offsets 0 to 39, and the missing file had 0 to 2.
+    #[test]
+    fn an_old_tail_gives_only_the_offsets_that_are_missing() -> Result<()> {
+        let (backup, copy) = (log_of(b"x", 40)?, SimDisk::new(2));
+        copy_files(&log_of(&[0; 1000], 50)?, &backup)?;
+        backup.root().remove(&Name::Complete(0).to_string())?;
+        repair(backup.root(), copy.root())?;
+        let records = options().open_in(copy.root())?.read(3).collect::<Result<Vec<_>>>()?;
+        assert!(records.iter().flatten().map(|record| record.value().len()).eq([1000; 47]));
+        Ok(())
+    }
+
+    /// It has a higher number than the last file, and lower offsets.
+    #[test]
+    fn an_old_tail_does_not_end_a_file_whose_header_is_damaged() -> Result<()> {
+        let backup = log_of(&[0; 1000], 30)?;
+        backup.root().names()?.iter().filter(|name| *name != "tail-10").try_for_each(|name| backup.root().remove(name))?;
+        copy_files(&log_of(b"x", 300)?, &backup)?;
+        backup.flip_bit("/tail-7", 32, 0)?;
+        assert_eq!(repaired(&backup)?, (vec![], Vec::from_iter(0..300)));
         Ok(())
     }
 
