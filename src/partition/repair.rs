@@ -204,7 +204,7 @@ impl Survey<'_> {
     fn read(&mut self, directory: &Arc<dyn Directory>) -> Result<()> {
         // The sequence and the first offset of the last segment.
         let mut last = None;
-        let mut names = Vec::new();
+        let (mut names, mut prepared) = (Vec::new(), Vec::new());
         loop {
             let state = StateFile::read(directory.clone())?;
             let limit = state.get().cut_at.into_iter().chain(self.end).min().unwrap_or(u64::MAX);
@@ -217,6 +217,7 @@ impl Survey<'_> {
             if !name.is_some_and(|name| name.is_complete() && name.order().1 == self.next_offset) {
                 // A writer may create, rename and remove files meanwhile. So the list is good only while complete files follow without a gap.
                 names = directory.names()?.iter().filter_map(|name| Name::parse(name)).collect();
+                names.retain(|name| !prepared.contains(name));
                 names.sort_unstable_by_key(|name| Reverse(name.order()));
                 name = next_name(&mut names, last, limit);
             }
@@ -235,7 +236,9 @@ impl Survey<'_> {
             let Some(file) = unless(ErrorKind::NotFound, directory.open_read_only(&name.to_string()))? else { continue };
             let (segment, header_damage) = Segment::open_damaged(file, name)?;
             if segment.is_prepared() {
-                return self.finish(&state, limit, last);
+                // If an older backup has left it, files with records follow.
+                prepared.push(name);
+                continue;
             }
             let (sequence, base_offset) = match (name, &header_damage) {
                 (_, None) => (segment.sequence, Some(segment.base_offset)),
@@ -560,6 +563,17 @@ mod tests {
         let log = options().open_in(disk.root())?;
         (0..count).for_each(|_| drop(log.append([Record::new(value)])));
         log.close().map(|()| disk)
+    }
+
+    #[test]
+    fn an_empty_file_hides_no_later_one() -> Result<()> {
+        let (disk, log) = log();
+        log.delete_records(280)?;
+        log.close()?;
+        disk.root().create("new-2")?;
+        assert_eq!(options().open_with(disk.root(), None)?.verify()?, []);
+        assert_eq!(repaired(&disk)?, (vec![], Vec::from_iter(280..300)));
+        Ok(())
     }
 
     /// It has the offsets 0 to 39, and the missing file had 0 to 2.
