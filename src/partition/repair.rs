@@ -159,6 +159,9 @@ impl Inner {
         let errors = self.base_offsets().into_iter().filter_map(|base_offset| read(base_offset.max(offset)));
         // Readers leave this check to the writer, because it reads whole files.
         let merged = self.shared.with_files(|| {
+            if !self.segments.lock().values().any(|slot| matches!(slot.name, Name::Merged(..))) {
+                return Ok(());
+            }
             let open = |name| Segment::open(self.open_file(name)?, name);
             Plan::make(&StateFile::read(self.directory.clone())?, false, open)?.check_merged(open)
         });
