@@ -9,9 +9,10 @@
 //! synced when the batch was stored, so that recovery can tell damage from a torn write. Index and footer only save time.
 
 use crate::disk::{Directory, FILE_LEN_MAX, File, Reservation, Window};
+use crate::error::unless;
 use crate::record::{BATCH_HEADER_LEN, BatchRef, Checksums, Entry, FRAME_ALIGN, FRAME_LEN, Records, Timestamp, TopicPartition};
 use crate::schedule::{Maintenance, Schedule, Work};
-use crate::{Error, Result};
+use crate::{Error, ErrorKind, Result};
 use parking_lot::{Mutex, RwLock};
 use std::cmp::Reverse;
 use std::fmt;
@@ -231,6 +232,12 @@ impl Segment {
             (segment, None) => Ok(segment),
             (_, Some(message)) => Err(Error::damaged(format!("{name}: {message}"), name.to_string(), 0)),
         }
+    }
+
+    /// Opens a segment for reading. `None`: there is no such file, or it has no good header.
+    pub(crate) fn open_if_good(directory: &dyn Directory, name: Name) -> Result<Option<Arc<Self>>> {
+        let Some(file) = unless(ErrorKind::NotFound, directory.open_read_only(&name.to_string()))? else { return Ok(None) };
+        unless(ErrorKind::Corrupt, Self::open(file, name))
     }
 
     /// Opens a segment whose header may be damaged. Then it also returns what is wrong, and all fields of the segment are in doubt.

@@ -142,7 +142,7 @@ impl Inner {
             survey.read(&self.directory).map(|()| survey.damage)
         })?;
         if damage.is_empty() {
-            damage.extend(self.damage_without_loss());
+            damage.extend(self.damage_without_loss()?);
         }
         self.check_topic()?;
         // What was truncated meanwhile is not missing. A process that only reads does not know where the log was cut.
@@ -152,9 +152,9 @@ impl Inner {
     }
 
     /// What stops a writer or a reader although no record is missing: a file from an older copy, or damage among deleted records.
-    fn damage_without_loss(&self) -> Option<Damage> {
+    fn damage_without_loss(&self) -> Result<Option<Damage>> {
         let (offset, known) = (self.start(), self.turn().damage.clone());
-        let log = Partition { inner: self.this.upgrade()? };
+        let log = Partition { inner: self.this.upgrade().expect("the caller has a handle") };
         let read = |at: u64| log.read(at).until(at.saturating_add(1)).level(Durability::Written).next()?.err();
         let errors = self.base_offsets().into_iter().filter_map(|base_offset| read(base_offset.max(offset)));
         // Readers leave this check to the writer, because it reads whole files.
@@ -163,12 +163,21 @@ impl Inner {
                 return Ok(());
             }
             let open = |name| Segment::open(self.open_file(name)?, name);
-            Plan::make(&StateFile::read(self.directory.clone())?, false, open)?.check_merged(open)
+            Plan::list(&StateFile::read(self.directory.clone())?, open)?.check_merged(open)
         });
-        let error = known.into_iter().chain(merged.err()).chain(errors).find(|error| error.kind() == ErrorKind::Corrupt)?;
-        let message = format!("no record is known to be lost, but the log needs a repair: {error}");
-        let (file, position) = error.damaged_at().unwrap_or(("state".to_owned(), 0));
-        Some(Damage { file, position, offset, message })
+        for error in known.into_iter().chain(merged.err()).chain(errors) {
+            match error.kind() {
+                ErrorKind::Corrupt => {
+                    let message = format!("no record is known to be lost, but the log needs a repair: {error}");
+                    let (file, position) = error.damaged_at().unwrap_or(("state".to_owned(), 0));
+                    return Ok(Some(Damage { file, position, offset, message }));
+                }
+                // The writer has removed these records meanwhile, or they are compressed.
+                ErrorKind::NotFound | ErrorKind::OutOfRange | ErrorKind::Unsupported => {}
+                _ => return Err(error),
+            }
+        }
+        Ok(None)
     }
 
     /// The end of the log, or `None` if it ends before damage.
@@ -227,7 +236,7 @@ impl Survey<'_> {
             let mut end = None;
             if let Some(Name::Complete(later) | Name::Merged(later, _)) = name
                 && later > self.next_offset
-                && let Some(tail) = next_tail(&**directory, &names, last).filter(|tail| tail.base_offset < later)
+                && let Some(tail) = next_tail(&**directory, &names, last)?.filter(|tail| tail.base_offset < later)
             {
                 // The missing file is there, under the name that it had before it was complete.
                 (name, end) = (Some(tail.name()), Some(later));
@@ -265,7 +274,7 @@ impl Survey<'_> {
             let header_damage = header_damage.filter(|_| !is_deleted);
             self.damage.extend(header_damage.map(|message| segment.damage(0, self.next_offset, message)));
             if !segment.has_header {
-                end = end_of(name, &**directory, &names, last);
+                end = end_of(name, &**directory, &names, last)?;
             }
             self.read_segment(&segment, limit.min(end.unwrap_or(limit)))?;
         }
@@ -360,22 +369,21 @@ fn next_name(names: &mut Vec<Name>, last: Option<(u64, u64)>, limit: u64) -> Opt
     std::iter::from_fn(|| names.pop()).find(follows)
 }
 
-/// The first segment behind the last one that is not complete and can be opened. `names` are in reverse order.
-fn next_tail(directory: &dyn Directory, names: &[Name], last: Option<(u64, u64)>) -> Option<Arc<Segment>> {
+/// The first segment behind the last one that is not complete and has a good header. `names` are in reverse order.
+fn next_tail(directory: &dyn Directory, names: &[Name], last: Option<(u64, u64)>) -> Result<Option<Arc<Segment>>> {
     let follows = |name: &&Name| !name.is_complete() && last.is_none_or(|(sequence, _)| name.order().1 > sequence);
-    let open = |name: &Name| Segment::open(directory.open_read_only(&name.to_string())?, *name);
-    names.iter().rev().filter(follows).find_map(|name| open(name).ok())
+    names.iter().rev().filter(follows).find_map(|name| Segment::open_if_good(directory, *name).transpose()).transpose()
 }
 
 /// Where a segment ends whose header is damaged. Nothing protects its offsets, and a wrong one must not hide the `later` files.
-fn end_of(name: Name, directory: &dyn Directory, later: &[Name], last: Option<(u64, u64)>) -> Option<u64> {
+fn end_of(name: Name, directory: &dyn Directory, later: &[Name], last: Option<(u64, u64)>) -> Result<Option<u64>> {
     let complete = later.iter().filter(|name| name.is_complete()).map(|name| name.order().1);
-    let tail = next_tail(directory, later, last).map(|tail| tail.base_offset);
-    match name {
+    let tail = next_tail(directory, later, last)?.map(|tail| tail.base_offset);
+    Ok(match name {
         Name::Merged(_, end) => Some(end),
         Name::Complete(start) => complete.chain(tail).filter(|next| *next > start).min(),
         Name::New(_) | Name::Tail(_) => tail.filter(|next| last.is_none_or(|(_, start)| *next >= start)),
-    }
+    })
 }
 
 /// A new log that gets the good batches of a damaged one. Each of its files has what was in one file before.
@@ -547,6 +555,42 @@ mod tests {
         assert!(damage.iter().map(|damage| (&damage.file, damage.position)).eq([(&merged, HEADER_LEN.into())]), "{damage:?}");
         assert!(repaired(&disk)?.0.is_empty());
         Ok(())
+    }
+
+    /// Lets each operation of `act` fail in turn. Then `act` must fail, or give the same answer as on a good disk.
+    fn fails_or_agrees<T: PartialEq>(disk: &SimDisk, act: impl Fn(&SimDisk) -> Result<T>) -> Result<()> {
+        let good = disk.after_kill();
+        let expected = act(&good)?;
+        for count in 0..good.count(Operation::Any) {
+            let disk = disk.after_kill();
+            disk.inject(Fault::new(Operation::Any).after(count));
+            assert!(unless(ErrorKind::Io, act(&disk))?.is_none_or(|answer| answer == expected), "after {count} operations");
+        }
+        Ok(())
+    }
+
+    fn damaged_logs() -> Result<[SimDisk; 5]> {
+        let (disk, log) = log();
+        log.delete_records(10)?;
+        log.close()?;
+        let [renamed, header, footer, last] = std::array::from_fn(|_| disk.after_kill());
+        renamed.root().rename(&Name::Complete(46).to_string(), "tail-2")?;
+        header.flip_bit(format!("/{}", Name::Complete(230)), 32, 0)?;
+        let (first, len) = disk.files().remove(0);
+        footer.flip_bit(&first, position(3), 0)?;
+        footer.flip_bit(&first, len - 1, 0)?;
+        last.flip_bit("/tail-7", position(3), 0)?;
+        Ok([renamed, header, footer, last, damaged_beside_originals(1)?.0])
+    }
+
+    #[test]
+    fn a_read_error_hides_no_damage() -> Result<()> {
+        damaged_logs()?.iter().try_for_each(|disk| fails_or_agrees(disk, |disk| options().open_with(disk.root(), None)?.verify()))
+    }
+
+    #[test]
+    fn a_read_error_costs_the_copy_no_record() -> Result<()> {
+        damaged_logs()?.iter().try_for_each(|disk| fails_or_agrees(disk, repaired))
     }
 
     /// This is the advice of docs/tool.md.
