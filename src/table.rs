@@ -151,6 +151,7 @@ impl Part {
     }
 
     fn update(&mut self) -> Result<()> {
+        self.log.refresh()?;
         // The start comes first: a record that is deleted later may have been replaced by one behind this end.
         let (mut start, mut end) = (self.log.log_start_offset(), self.log.log_end_offset());
         loop {

@@ -228,3 +228,78 @@ fn another_process_does_not_mix_up_two_topics_of_one_name() -> Result<()> {
     }
     Ok(())
 }
+
+/// What a process that only reads has opened.
+struct Viewer {
+    broker: Broker,
+    log: Partition,
+    table: Table,
+}
+
+/// A viewer that has not yet seen the last change of the writer. There are three kinds of changes.
+fn viewer_before(change: u8, disk: &SimDisk) -> Result<(Broker, Viewer)> {
+    let options = || Broker::options().maintenance(Maintenance::Manual).clock(Clock::manual(Timestamp::default())).seed(1);
+    let (writer, mut random) = (options().open_in(disk.root())?, Rng::with_seed(1));
+    let log = writer.create_topic("t", TopicOptions::new().segment_bytes_max(4096))?.partition(0)?;
+    let commit = |group| writer.reset_group_offsets(group, [(("t", 0), StartAt::Latest)]);
+    append(&log, 0, &mut random).and_then(|()| commit("first"))?;
+    let broker = options().open_with(disk.root(), None)?;
+    let (topic, _) = (broker.topic("t")?, broker.groups()?);
+    let viewer = Viewer { broker, log: topic.partition(0)?, table: Table::open(&topic)? };
+    while log.log_end_offset() < 20 {
+        append(&log, 0, &mut random)?;
+    }
+    match change {
+        0 => {}
+        1 => log.flush().wait().and_then(|()| commit("second"))?,
+        _ => log.truncate(1).and_then(|_| append(&log, 0, &mut random)).and_then(|()| log.flush().wait())?,
+    }
+    Ok((writer, viewer))
+}
+
+/// Each operation of each call fails: once, twice, or from then on. The call fails or is right, and the next one is right.
+#[test]
+fn a_reader_gives_no_old_answer_if_the_disk_fails() -> Result<()> {
+    let calls: [fn(&mut Viewer) -> Result<u64>; 9] = [
+        |viewer| viewer.log.read(0).level(Durability::Written).map(|records| Ok(records?.len() as u64)).sum(),
+        |viewer| viewer.log.read(2).map(|records| Ok(records?.len() as u64)).sum(),
+        |viewer| Ok(viewer.log.last_record()?.iter().flatten().map(|record| record.offset()).sum()),
+        |viewer| Ok(viewer.log.offset_for_time(Timestamp::from_millis(19))?.unwrap_or(0)),
+        |viewer| Ok(viewer.log.stats()?.log_end_offset),
+        |viewer| viewer.table.update().map(|()| viewer.table.iter().map(|(_, value)| value.len() as u64).sum()),
+        |viewer| Ok(viewer.broker.topics()?.len() as u64),
+        |viewer| Ok(viewer.broker.groups()?.len() as u64),
+        |viewer| viewer.broker.consumer().assign([("t", 0)]).start_at(StartAt::Latest).build()?.position(("t", 0)),
+    ];
+    for (change, (index, call)) in (0..3).flat_map(|change| calls.iter().enumerate().map(move |call| (change, call))) {
+        let disk = SimDisk::new(1);
+        let (_writer, mut viewer) = viewer_before(change, &disk)?;
+        let (before, expected) = (disk.count(Operation::Any), call(&mut viewer)?);
+        let counts = (0..disk.count(Operation::Any) - before).step_by(size(7, 1, 1) as usize);
+        let after = |count| Fault::new(Operation::Any).after(count);
+        for faults in counts.flat_map(|at| [vec![after(at)], vec![after(at), after(at + 1)], vec![after(at).forever()]]) {
+            let disk = SimDisk::new(1);
+            let (_writer, mut viewer) = viewer_before(change, &disk)?;
+            faults.iter().for_each(|fault| disk.inject(*fault));
+            // A reader that could not look at the files when it was made has to assume that the truncation came later.
+            let first = unless(ErrorKind::OutOfRange, unless(ErrorKind::Io, call(&mut viewer)))?.flatten();
+            disk.clear_faults();
+            let answers = [first.unwrap_or(expected), call(&mut viewer)?];
+            assert_eq!(answers, [expected; 2], "change {change}, call {index}, {faults:?}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_reader_gets_no_record_of_a_later_topic_if_the_disk_fails() -> Result<()> {
+    for (count, kind) in (0..30).flat_map(|count| [(count, ErrorKind::Io), (count, ErrorKind::TooManyFiles)]) {
+        let disk = SimDisk::new(1);
+        let (writer, viewer) = viewer_before(0, &disk)?;
+        writer.delete_topic("t")?;
+        writer.create_topic("t", TopicOptions::new())?.partition(0)?.append([Record::new("later")]).wait()?;
+        disk.inject(Fault::new(Operation::Any).after(count).error(kind));
+        assert!(matches!(viewer.log.read(0).next(), Some(Err(_))), "{kind:?} after {count} operations");
+    }
+    Ok(())
+}

@@ -432,7 +432,7 @@ impl Topic {
             if opened.is_read_only() {
                 let (directory, id) = (inner.directory.clone(), inner.id);
                 opened.follow_topic(move || has_id(&*directory, id));
-                if !has_id(&*inner.directory, inner.id) {
+                if !has_id(&*inner.directory, inner.id)? {
                     bail!(NotFound, "the topic was deleted");
                 }
             }
@@ -442,7 +442,7 @@ impl Topic {
         };
         let opened = inner.shared.with_files(open).map_err(|error| match error.kind() {
             // A process that has deleted the topic has also taken this file.
-            ErrorKind::NotFound if has_id(&*inner.directory, inner.id) => {
+            ErrorKind::NotFound if has_id(&*inner.directory, inner.id).unwrap_or(true) => {
                 error!(Corrupt, "{id}: its directory is missing: {error}")
             }
             _ => error.at(&id),
@@ -587,11 +587,11 @@ fn read_file(directory: &dyn Directory) -> Result<(u128, TopicOptions)> {
     TopicOptions::parse(&text[..len]).map_err(|error| error.at(directory.path().join(FILE).display()))
 }
 
-/// Whether a directory still belongs to the topic with this id. If its file cannot be read, that is taken for granted.
-fn has_id(directory: &dyn Directory, id: u128) -> bool {
-    match read_file(directory) {
-        Ok((present, _)) => present == id,
-        Err(error) => error.kind() != ErrorKind::NotFound,
+/// Whether a directory still belongs to the topic with this id. If its file is damaged, that is taken for granted.
+fn has_id(directory: &dyn Directory, id: u128) -> Result<bool> {
+    match unless(ErrorKind::NotFound, read_file(directory)) {
+        Err(error) if error.kind() == ErrorKind::Corrupt => Ok(true),
+        settings => Ok(settings?.is_some_and(|(present, _)| present == id)),
     }
 }
 

@@ -111,7 +111,7 @@ impl Assigned {
             return Ok(());
         };
         // A process that only reads may not have heard of earlier truncations.
-        log.log_end_offset();
+        log.refresh()?;
         // The truncations first, so that one that comes now is noticed.
         let (truncations, end) = (log.truncations(), log.log_end_offset());
         let position = match start {

@@ -135,7 +135,7 @@ pub(crate) struct Inner {
     /// Other brokers have copies of the partition, and its changes go through this.
     replica: OnceLock<Replica>,
     /// If another process writes: whether the files still belong to the same topic.
-    is_same_topic: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    is_same_topic: OnceLock<Box<dyn Fn() -> Result<bool> + Send + Sync>>,
 }
 
 /// A segment of the log.
@@ -221,6 +221,8 @@ impl Partition {
     /// If records are damaged, those before them can be read. Reading on fails with [`Corrupt`](ErrorKind::Corrupt). If the writer
     /// truncates twice between two calls, readers fail with [`OutOfRange`](ErrorKind::OutOfRange), also those before the new end.
     /// If a sync of the writer has failed, its next records may become visible only when they are synced.
+    /// While the files cannot be read, [`log_end_offset`](Self::log_end_offset) and the other offsets keep their last values.
+    /// [`stats`](Self::stats) returns the error.
     ///
     #[doc = example!(path)]
     /// let (writer, viewer) = (Partition::open(&path)?, Partition::open_read_only(&path)?);
@@ -294,7 +296,7 @@ impl Partition {
     }
 
     /// For a partition of a topic that another process may delete: `is_same_topic` is asked when the files have changed.
-    pub(crate) fn follow_topic(&self, is_same_topic: impl Fn() -> bool + Send + Sync + 'static) {
+    pub(crate) fn follow_topic(&self, is_same_topic: impl Fn() -> Result<bool> + Send + Sync + 'static) {
         let _ = self.inner.is_same_topic.set(Box::new(is_same_topic));
     }
 
@@ -306,6 +308,11 @@ impl Partition {
     /// Everything that is stored now, as if it was one batch.
     pub(crate) fn all_appended(&self) -> Appended {
         Appended { truncations: self.truncations(), offset: self.inner.start(), next_offset: self.inner.end.get() }
+    }
+
+    /// Looks at what another process has written. The public offsets do that as well, but cannot return an error.
+    pub(crate) fn refresh(&self) -> Result<()> {
+        self.inner.refresh()
     }
 
     /// Syncs all records that were appended before this call.
@@ -962,13 +969,12 @@ impl Inner {
                 writer.close(&self.shared);
             }
             // The writer begins a segment without changing the state. After a failed write, it may also have completed or removed this one.
-            let is_last = |segment: &Segment| {
-                let open = |name| self.open_file(name).and_then(|file| Segment::open(file, name));
-                let next = segment.sequence.wrapping_add(1);
-                let has_next = open(Name::New(next)).is_ok() || open(Name::Tail(next)).is_ok();
-                !has_next && open(segment.name()).is_ok_and(|opened| segment.follow(&opened))
-            };
-            if let Some(last) = writer.tails.last().filter(|last| state.is_like(&upkeep.state) && is_last(last)) {
+            let open = |name| Segment::open_if_good(&*self.directory, name);
+            if let Some(last) = writer.tails.last().filter(|_| state.is_like(&upkeep.state))
+                && open(Name::New(last.sequence.wrapping_add(1)))?.is_none()
+                && open(Name::Tail(last.sequence.wrapping_add(1)))?.is_none()
+                && open(last.name())?.is_some_and(|opened| last.follow(&opened))
+            {
                 // Nothing was synced meanwhile, but there may be more batches.
                 // The writer may be about to cut off the last ones.
                 last.scan(None, state.get().cut_at.unwrap_or(u64::MAX))?;
@@ -1009,7 +1015,7 @@ impl Inner {
 
     /// Fails if another process has deleted the topic. Files that were opened before this call may belong to a new topic of its name.
     fn check_topic(&self) -> Result<()> {
-        if self.is_same_topic.get().is_none_or(|is_same_topic| is_same_topic()) {
+        if self.is_same_topic.get().map_or(Ok(true), |is_same_topic| is_same_topic())? {
             return Ok(());
         }
         self.stop(error!(Closed, "the topic was deleted"));

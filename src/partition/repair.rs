@@ -144,7 +144,7 @@ impl Inner {
         if damage.is_empty() {
             damage.extend(self.damage_without_loss()?);
         }
-        self.check_topic()?;
+        self.shared.with_files(|| self.check_topic())?;
         // What was truncated meanwhile is not missing. A process that only reads does not know where the log was cut.
         let cut = self.cuts.read().since(truncations).filter(|_| self.shared.lock.is_some());
         damage.retain(|damage| cut.is_none_or(|cut| damage.offset < cut));
