@@ -3,7 +3,10 @@
 use crate::support::size;
 use crate::{clock, read};
 use annals::disk::{Fault, Operation, SimDisk};
-use annals::{Broker, Clock, Compaction, Durability, Error, ErrorKind, Maintenance, Partition, Record, Result, TopicOptions};
+use annals::{
+    Broker, Clock, Compaction, Durability, Error, ErrorKind, Maintenance, Partition, Record, Result, Retention, Timestamp,
+    TopicOptions,
+};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -201,6 +204,56 @@ fn no_failed_sync_is_overlooked_when_a_topic_is_changed() -> Result<()> {
         if !has_failed {
             assert!(after > 0, "nothing was synced");
             break;
+        }
+    }
+    Ok(())
+}
+
+/// A closed broker with 30 records in 8 segments, of which a group has read 10.
+fn filled(options: TopicOptions) -> Result<SimDisk> {
+    let disk = SimDisk::new(1);
+    let broker = open_broker(&disk, &clock())?;
+    let log = broker.create_topic("t", options.segment_bytes_max(4096))?.partition(0)?;
+    for offset in 0..30 {
+        let time = Timestamp::from_millis(offset.into());
+        log.append([Record::new(&[offset; 850]).key(&[offset % 20]).timestamp(time)]).wait()?;
+    }
+    broker.reset_group_offsets("g", [(("t", 0), 10)])?;
+    broker.close().map(|()| disk)
+}
+
+#[test]
+fn a_lookup_fails_or_is_right() -> Result<()> {
+    let lookups: [fn(&Broker, Partition) -> Result<Option<u64>>; 6] = [
+        |_, log| log.offset_for_time(Timestamp::from_millis(17)),
+        |_, log| Ok(log.last_record()?.iter().flatten().map(|record| record.offset()).last()),
+        |_, log| Ok(log.verify()?.first().map(|damage| damage.offset)),
+        |_, log| {
+            log.maintain().and_then(|()| log.read(log.log_start_offset()).map(|records| Ok(Some(records?.len() as u64))).sum())
+        },
+        |broker, _| Ok(Some(broker.groups()?.len() as u64)),
+        |broker, _| {
+            let mut member = broker.consumer().group("g").subscribe(["t"]).build()?;
+            Ok(member.poll(Duration::ZERO)?.first().map(|record| record.offset()))
+        },
+    ];
+    let (options, hour) = (TopicOptions::new(), Duration::from_secs(3600));
+    for options in [
+        options.retention(Retention::Bytes(22_000)),
+        options.retention(Retention::Age(hour)),
+        options.compaction(Compaction::ByKey(hour)),
+    ] {
+        let filled = filled(options)?;
+        for (index, lookup) in lookups.iter().enumerate() {
+            let look = |broker: &Broker| lookup(broker, broker.topic("t")?.partition(0)?);
+            let sound = filled.after_kill();
+            let expected = look(&open_broker(&sound, &clock())?)?;
+            for after in 0..sound.count(Operation::Any) {
+                let disk = filled.after_kill();
+                disk.inject(Fault::new(Operation::Any).after(after));
+                let found = done(open_broker(&disk, &clock()).and_then(|broker| look(&broker)));
+                assert!(found.is_none_or(|found| found == expected), "lookup {index}, after {after}: {found:?}");
+            }
         }
     }
     Ok(())
