@@ -224,7 +224,8 @@ fn filled(options: TopicOptions) -> Result<SimDisk> {
 
 #[test]
 fn a_lookup_fails_or_is_right() -> Result<()> {
-    let lookups: [fn(&Broker, Partition) -> Result<Option<u64>>; 6] = [
+    type Lookup = fn(&Broker, Partition) -> Result<Option<u64>>;
+    let lookups: [Lookup; 6] = [
         |_, log| log.offset_for_time(Timestamp::from_millis(17)),
         |_, log| Ok(log.last_record()?.iter().flatten().map(|record| record.offset()).last()),
         |_, log| Ok(log.verify()?.first().map(|damage| damage.offset)),
