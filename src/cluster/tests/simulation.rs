@@ -388,7 +388,8 @@ impl World {
                 self.net.0.lock().cut.clear();
             }
             8 => {
-                let operation = if below(2) == 0 { Operation::Sync } else { Operation::SyncDirectory };
+                let operations = [Operation::Sync, Operation::SyncDirectory, Operation::Read, Operation::Open, Operation::Any];
+                let operation = operations[below(operations.len() as u64) as usize];
                 victims.iter().for_each(|number| self.disk(*number).inject(Fault::new(operation).after(below(20))));
                 nap(3_000_000).await;
                 self.restart(&victims, after_crash).await;
