@@ -11,7 +11,9 @@ use crate::read;
 use crate::support::{repeat, size};
 use annals::disk::{Fault, Operation, SimDisk};
 use annals::streams::{Output, Process, Sliding, Windows};
-use annals::{Broker, Clock, Durability, ErrorKind, Maintenance, Record, RecordRef, Result, Timestamp, Topic, TopicOptions};
+use annals::{
+    Broker, Clock, Durability, Error, ErrorKind, Maintenance, Record, RecordRef, Result, Timestamp, Topic, TopicOptions,
+};
 use fastrand::Rng;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -126,8 +128,14 @@ fn open(disk: &SimDisk, clock: &Clock, partitions: [u32; 3]) -> Result<Broker> {
     Ok(broker)
 }
 
-/// Does random things until one fails.
-fn work(broker: &Broker, clock: &Clock, random: &mut Rng) -> Result<()> {
+/// Fails unless the error comes from the disk.
+fn assert_of_disk(error: Error) {
+    assert!(matches!(error.kind(), ErrorKind::Io | ErrorKind::Poisoned), "{error:?}");
+}
+
+/// Does random things until one fails. A member whose poll fails is polled again later.
+fn work(broker: &Broker, disk: &SimDisk, clock: &Clock, random: &mut Rng) -> Result<()> {
+    let failing = random.choice([Operation::Read, Operation::Open, Operation::Any]).filter(|_| random.u8(..3) == 0);
     let numbers = broker.topic("numbers")?;
     let mut members = Vec::new();
     for _ in 0..random.usize(1..150) {
@@ -150,8 +158,11 @@ fn work(broker: &Broker, clock: &Clock, random: &mut Rng) -> Result<()> {
             }
             _ if !members.is_empty() => {
                 let index = random.usize(..members.len());
+                if let Some(operation) = failing.filter(|_| random.u8(..4) == 0) {
+                    disk.inject(Fault::new(operation).after(random.u64(..30)));
+                }
                 match catch_unwind(AssertUnwindSafe(|| members[index].poll())) {
-                    Ok(result) => drop(result?),
+                    Ok(result) => result.map_or_else(assert_of_disk, drop),
                     // The member joins again when it is polled, or leaves.
                     Err(_) if random.bool() => {}
                     Err(_) => drop(members.swap_remove(index)),
@@ -256,10 +267,7 @@ fn run(seed: u64) -> u64 {
         if random.u8(..8) == 0 {
             disk.inject(Fault::new(Operation::Sync).after(random.u64(..100)));
         }
-        let result = open(&disk, &clock, partitions).and_then(|broker| work(&broker, &clock, random));
-        if let Err(error) = result {
-            assert!(matches!(error.kind(), ErrorKind::Io | ErrorKind::Poisoned), "{error:?}");
-        }
+        open(&disk, &clock, partitions).and_then(|broker| work(&broker, &disk, &clock, random)).unwrap_or_else(assert_of_disk);
         disk = if random.bool() { disk.after_kill() } else { disk.after_power_cut() };
     }
     let broker = open(&disk, &clock, partitions).unwrap();
