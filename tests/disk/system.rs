@@ -212,7 +212,8 @@ fn a_refusal_names_the_owner_and_the_user() {
         return skip("the error for files of another user", "root");
     }
     alone("system::a_refusal_names_the_owner_and_the_user", || {
-        let place = TempDir::new();
+        // The other user may not be allowed to enter `TMPDIR`.
+        let place = TempDir::inside(Path::new("/tmp"));
         fs::set_permissions(&*place, fs::Permissions::from_mode(0o755)).unwrap();
         let directory = RealDirectory::open(&*place).unwrap();
         directory.create("state").unwrap();
