@@ -6,7 +6,7 @@ use crate::disk::{Fault, Operation, SimDisk, sim::BEFORE_OPERATION};
 use crate::error::unless;
 use crate::support::{repeat, size};
 use crate::{
-    Broker, Clock, Compaction, Durability, ErrorKind, Maintenance, Partition, Record, Result, StartAt, Table, Timestamp,
+    Broker, Clock, Compaction, Durability, ErrorKind, Maintenance, Partition, Reader, Record, Result, StartAt, Table, Timestamp,
     TopicOptions,
 };
 use crossbeam_channel::{Receiver, Sender, unbounded};
@@ -233,6 +233,7 @@ fn another_process_does_not_mix_up_two_topics_of_one_name() -> Result<()> {
 struct Viewer {
     broker: Broker,
     log: Partition,
+    reader: Reader,
     table: Table,
 }
 
@@ -245,7 +246,7 @@ fn viewer_before(change: u8, disk: &SimDisk) -> Result<(Broker, Viewer)> {
     append(&log, 0, &mut random).and_then(|()| commit("first"))?;
     let broker = options().open_with(disk.root(), None)?;
     let (topic, _) = (broker.topic("t")?, broker.groups()?);
-    let viewer = Viewer { broker, log: topic.partition(0)?, table: Table::open(&topic)? };
+    let viewer = Viewer { broker, log: topic.partition(0)?, reader: topic.partition(0)?.read(0), table: Table::open(&topic)? };
     while log.log_end_offset() < 20 {
         append(&log, 0, &mut random)?;
     }
@@ -260,9 +261,13 @@ fn viewer_before(change: u8, disk: &SimDisk) -> Result<(Broker, Viewer)> {
 /// Each operation of each call fails: once, twice, or from then on. The call fails or is right, and the next one is right.
 #[test]
 fn a_reader_gives_no_old_answer_if_the_disk_fails() -> Result<()> {
-    let calls: [fn(&mut Viewer) -> Result<u64>; 9] = [
+    let calls: [fn(&mut Viewer) -> Result<u64>; 10] = [
         |viewer| viewer.log.read(0).level(Durability::Written).map(|records| Ok(records?.len() as u64)).sum(),
         |viewer| viewer.log.read(2).map(|records| Ok(records?.len() as u64)).sum(),
+        |viewer| {
+            viewer.reader.seek(2);
+            viewer.reader.by_ref().map(|records| Ok(records?.len() as u64)).sum()
+        },
         |viewer| Ok(viewer.log.last_record()?.iter().flatten().map(|record| record.offset()).sum()),
         |viewer| Ok(viewer.log.offset_for_time(Timestamp::from_millis(19))?.unwrap_or(0)),
         |viewer| Ok(viewer.log.stats()?.log_end_offset),
@@ -281,8 +286,7 @@ fn a_reader_gives_no_old_answer_if_the_disk_fails() -> Result<()> {
             let disk = SimDisk::new(1);
             let (_writer, mut viewer) = viewer_before(change, &disk)?;
             faults.iter().for_each(|fault| disk.inject(*fault));
-            // A reader that could not look at the files when it was made has to assume that the truncation came later.
-            let first = unless(ErrorKind::OutOfRange, unless(ErrorKind::Io, call(&mut viewer)))?.flatten();
+            let first = unless(ErrorKind::Io, call(&mut viewer))?;
             disk.clear_faults();
             let answers = [first.unwrap_or(expected), call(&mut viewer)?];
             assert_eq!(answers, [expected; 2], "change {change}, call {index}, {faults:?}");

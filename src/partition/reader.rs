@@ -8,7 +8,7 @@ use crate::receipt::{Appended, Durability, Pending, Receipt};
 use crate::record::{Records, Timestamp};
 use crate::segment::{Frames, Name, Segment};
 use crate::wait::Watermark;
-use crate::{ErrorKind, Result};
+use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,12 +37,12 @@ impl Partition {
     pub fn read(&self, from: u64) -> Reader {
         let inner = self.inner.clone();
         // A process that only reads may not have heard of earlier truncations.
-        let _ = inner.refresh();
+        let seek_error = inner.refresh().err();
         // In a forked child, nobody would release the locks. The reader then returns the error.
         let known = self.check_process().map(|()| (self.settings().read_level, self.truncations()));
         let (level, truncations) = known.unwrap_or((Durability::Durable, 0));
         let (position, until, purges, place) = (from, u64::MAX, None, Arc::default());
-        Reader { inner, position, until, level, truncations, purges, place, has_failed: false }
+        Reader { inner, position, until, level, truncations, seek_error, purges, place, has_failed: false }
     }
 
     /// The last record that a reader sees. `None`: there is none.
@@ -179,6 +179,8 @@ pub struct Reader {
     level: Durability,
     /// The count of truncations when the position was last known to be good.
     pub(crate) truncations: u64,
+    /// The files could not be read when the position was set, so `truncations` may be too low.
+    seek_error: Option<Error>,
     /// The count of purges before the first record was returned. A later purge may have removed a tombstone that this reader needs.
     purges: Option<u32>,
     place: Arc<Place>,
@@ -235,7 +237,7 @@ impl Reader {
     /// assert_eq!(reader.next().unwrap()?.len(), 1);
     #[doc = example!(end)]
     pub fn seek(&mut self, position: u64) {
-        let _ = self.inner.refresh();
+        self.seek_error = self.inner.refresh().err();
         let truncations = self.inner.shared.check().map_or(0, |()| self.inner.cuts.read().count);
         (self.position, self.truncations, self.purges, self.has_failed) = (position, truncations, None, false);
         *self.place.lock() = None;
@@ -326,7 +328,10 @@ impl Reader {
             // There may have been one before, and other records have these offsets now.
             end = end.min(inner.durable.get());
         }
+        let seek_error = self.seek_error.take();
         if let Some(cut) = cuts.since(self.truncations).filter(|cut| *cut < self.position) {
+            // After such an error, nobody knows whether the truncation came before the position was set.
+            seek_error.map_or(Ok(()), Err)?;
             bail!(OutOfRange, "the log was truncated at offset {cut}, before offset {}", self.position);
         }
         // Only a call that finds records leaves its place here. The next one must not go on behind an error, and a reader that waits for
