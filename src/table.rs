@@ -2,7 +2,7 @@
 
 use crate::partition::{Partition, Reader};
 use crate::topic::Topic;
-use crate::{ErrorKind, Result};
+use crate::{Durability, ErrorKind, Result};
 use std::collections::HashMap;
 
 /// The last value of each key of a topic, in memory.
@@ -151,9 +151,8 @@ impl Part {
     }
 
     fn update(&mut self) -> Result<()> {
-        self.log.refresh()?;
-        // The start comes first: a record that is deleted later may have been replaced by one behind this end.
-        let (mut start, mut end) = (self.log.log_start_offset(), self.log.log_end_offset());
+        let all = self.log.refresh(Durability::Written)?;
+        let (mut start, mut end) = (all.offset, all.next_offset);
         loop {
             match self.reader.next_before(end) {
                 // Compaction may have removed a record for a later one, which is needed then.

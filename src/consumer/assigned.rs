@@ -111,17 +111,15 @@ impl Assigned {
             return Ok(());
         };
         // A process that only reads may not have heard of earlier truncations.
-        log.refresh()?;
-        // The truncations first, so that one that comes now is noticed.
-        let (truncations, end) = (log.truncations(), log.log_end_offset());
+        let all = log.refresh(Durability::Written)?;
         let position = match start {
-            StartAt::Earliest => log.log_start_offset(),
-            StartAt::Latest => end,
+            StartAt::Earliest => all.offset,
+            StartAt::Latest => all.next_offset,
             StartAt::Offset(offset) => offset,
-            StartAt::Time(time) => log.offset_for_time(time)?.unwrap_or(end),
+            StartAt::Time(time) => log.offset_for_time(time)?.unwrap_or(all.next_offset),
         };
         reader.seek(position);
-        reader.truncations = truncations;
+        reader.truncations = all.truncations;
         (self.position, self.rest, self.is_idle) = (position, Records::default(), false);
         Ok(())
     }

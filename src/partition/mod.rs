@@ -307,12 +307,16 @@ impl Partition {
 
     /// Everything that is stored now, as if it was one batch.
     pub(crate) fn all_appended(&self) -> Appended {
+        // The truncations first, so that one that comes now is noticed. Then the start: a record that is deleted later may have been replaced
+        // by one behind this end.
         Appended { truncations: self.truncations(), offset: self.inner.start(), next_offset: self.inner.end.get() }
     }
 
-    /// Looks at what another process has written. The public offsets do that as well, but cannot return an error.
-    pub(crate) fn refresh(&self) -> Result<()> {
-        self.inner.refresh()
+    /// Looks at what another process has written, and returns all that has this level. Unlike the public offsets, it can return an error.
+    pub(crate) fn refresh(&self, level: Durability) -> Result<Appended> {
+        self.inner.refresh()?;
+        let all = self.all_appended();
+        Ok(if level == Durability::Durable { Appended { next_offset: self.inner.durable.get(), ..all } } else { all })
     }
 
     /// Syncs all records that were appended before this call.
