@@ -192,7 +192,55 @@ fn another_process_finds_no_damage_at_any_moment() {
 /// These seeds have found faults. Other operations of the disk would give them another meaning, so `tests/planted.txt` has those faults.
 #[test]
 fn another_process_finds_no_damage_at_rare_moments() {
-    [1496, 2863, 3515, 22_341, 42_776, 98_905, 30_173_014_179_978_796].into_iter().for_each(read_both);
+    [1496, 2863, 3515, 22_341, 42_776, 98_905].into_iter().for_each(read_both);
+}
+
+/// Records are appended before one operation of `look`, and a failed sync can lose them before a later one. Returns whether `look` came so far.
+fn lose_records_during(look: fn(&Partition) -> Result<()>, append_at: u64, lose_at: u64) -> Result<bool> {
+    let (disk, mut random, mut operation) = (SimDisk::new(append_at << 16 | lose_at), Rng::with_seed(1), 0);
+    let options = Partition::options().maintenance(Maintenance::Manual).clock(Clock::manual(Timestamp::default()));
+    let log = options.clone().open_in(disk.root())?;
+    append(&log, 0, &mut random).and_then(|()| log.flush().wait())?;
+    let (beside, writer) = (options.clone().open_with(disk.root(), None)?, log.clone());
+    BEFORE_OPERATION.set(Some(Box::new(move || {
+        if operation == append_at {
+            while writer.log_end_offset() <= 30 {
+                append(&writer, 0, &mut random).unwrap();
+            }
+        } else if operation == lose_at {
+            disk.inject(Fault::new(Operation::Sync));
+            writer.close().unwrap_err();
+            if lose_at % 3 > 0 {
+                // The next writer may put other records in their place.
+                let next = options.clone().open_in(disk.root()).unwrap();
+                (0..append_at % 7).try_for_each(|_| append(&next, 0, &mut random)).unwrap();
+            }
+        }
+        operation += 1;
+    })));
+    let result = look(&beside);
+    BEFORE_OPERATION.take();
+    result.map(|()| log.has_failed()).map_err(|error| error.at(format_args!("operations {append_at} and {lose_at}")))
+}
+
+#[test]
+fn another_process_does_not_miss_records_that_come_and_go() -> Result<()> {
+    let find_time =
+        |log: &Partition| log.offset_for_time(Timestamp::from_millis(30)).map(|found| assert!(matches!(found, None | Some(30))));
+    let find_last = |log: &Partition| log.last_record().map(|found| assert!(found.is_some()));
+    let step = size(7, 2, 1);
+    for look in [verify, find_time, find_last] {
+        for append_at in (0..).step_by(step as usize) {
+            let mut lose_at = append_at + 1;
+            while lose_records_during(look, append_at, lose_at)? {
+                lose_at += step;
+            }
+            if lose_at == append_at + 1 {
+                break;
+            }
+        }
+    }
+    Ok(())
 }
 
 #[test]
