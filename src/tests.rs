@@ -210,7 +210,7 @@ fn lose_records_during(look: fn(&Partition) -> Result<()>, append_at: u64, lose_
         } else if operation == lose_at {
             disk.inject(Fault::new(Operation::Sync));
             writer.close().unwrap_err();
-            if lose_at % 3 > 0 {
+            if !lose_at.is_multiple_of(3) {
                 // The next writer may put other records in their place.
                 let next = options.clone().open_in(disk.root()).unwrap();
                 (0..append_at % 7).try_for_each(|_| append(&next, 0, &mut random)).unwrap();
