@@ -329,7 +329,10 @@ impl Node {
     async fn delete_copy(&self, shard: &Shard) -> Result<()> {
         let number = shard.number;
         let Some(leader) = self.leader_of(number).await else { return Ok(()) };
-        if !self.calls.ask::<bool>(&leader, Lane::Control, &Question::Leave(number, shard.id), 2 * SHORT_PATIENCE).await? {
+        let answer = self.calls.ask(&leader, Lane::Control, &Question::Leave(number, shard.id), 2 * SHORT_PATIENCE).await;
+        if !answer.unwrap_or(false) {
+            // It may not lead any more.
+            self.leaders.lock().remove(&number);
             return Ok(());
         }
         if self.read_here.lock().contains(&number) {
