@@ -365,7 +365,8 @@ impl Node {
 
     /// Gets all records of a shard.
     async fn follow(self: Arc<Self>, shard: Arc<Shard>) {
-        while !shard.is_member() {
+        // The copy may be deleted before it has become a member.
+        while !shard.is_member() && shard.check().is_ok() {
             if let Some(leader) = self.leader_of(shard.number).await {
                 let question = Question::Join(shard.number, shard.id, self.options.member.clone());
                 if self.calls.ask::<Option<String>>(&leader, Lane::Control, &question, SHORT_PATIENCE).await.is_err() {
