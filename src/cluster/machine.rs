@@ -24,7 +24,7 @@ use crate::{Error, ErrorKind, Result};
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
@@ -285,6 +285,8 @@ fn parse(settings: &str) -> Result<(u128, TopicOptions)> {
 pub(crate) struct Machine {
     shard: u32,
     state: Arc<Mutex<State>>,
+    /// Held while files are written, and taken before `state`.
+    is_stopped: Arc<RwLock<bool>>,
     broker: WeakBroker,
     journal: Journal,
     promises: Arc<PromiseFile>,
@@ -313,7 +315,7 @@ impl Machine {
         let known = promises.get();
         let table = if known.table.is_empty() { Table::default() } else { Table::from_bytes(&known.table)? };
         let state = Arc::new(Mutex::new(State { table: table.clone(), unsynced: BTreeMap::new(), has_failed: false }));
-        let machine = Self { shard, state, broker, journal, promises, outbox, catalog };
+        let machine = Self { shard, state, is_stopped: Arc::default(), broker, journal, promises, outbox, catalog };
         if known.is_installing {
             // A crash has cut it off.
             machine.install_topics(&table)?;
@@ -322,6 +324,20 @@ impl Machine {
             machine.catalog.publish(&table);
         }
         Ok(machine)
+    }
+
+    /// Waits for all writes, and refuses later ones. The files can be deleted then, and another copy can take their place.
+    pub(crate) fn stop(&self) {
+        *self.is_stopped.write() = true;
+    }
+
+    /// Makes [`Machine::stop`] wait until the result is dropped. Fails if that was called before.
+    pub(crate) fn begin_writing(&self) -> Result<RwLockReadGuard<'_, bool>> {
+        let is_stopped = self.is_stopped.read();
+        if *is_stopped {
+            bail!(Closed, "the copy of shard {} was deleted", self.shard);
+        }
+        Ok(is_stopped)
     }
 
     /// Lets the groups on this broker begin with what the table says.
@@ -364,6 +380,7 @@ impl Machine {
     /// What this broker could not do. It must not go on then, because its copies would differ from the others.
     fn apply(&self, entries: &[Entry]) -> Result<()> {
         let broker = self.broker.upgrade()?;
+        let _writing = self.begin_writing()?;
         for entry in entries {
             let mut state = self.state.lock();
             let table = &mut state.table;
@@ -500,6 +517,7 @@ impl Machine {
     /// Brings all copies to the disk, and notes that they are there.
     pub(crate) fn checkpoint(&self) -> Result<Table> {
         let broker = self.broker.upgrade()?;
+        let _writing = self.begin_writing()?;
         let (table, unsynced) = {
             let state = self.state.lock();
             if state.has_failed {
@@ -538,6 +556,7 @@ impl Machine {
     /// Replaces the table by that of the leader. All records that it lists are here already.
     fn install(&self, table: Table) -> Result<()> {
         let broker = self.broker.upgrade()?;
+        let _writing = self.begin_writing()?;
         let mut state = self.state.lock();
         for (copy, (start, end)) in &table.logs {
             let log_end = self.catalog.with_copy(&broker, *copy, |log| {

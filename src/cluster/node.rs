@@ -342,8 +342,10 @@ impl Node {
         self.shards.lock().remove(&number);
         // An error means that it has ended already.
         let _ = shard.raft.shutdown().await;
-        let (directory, broker) = (self.directory.clone(), self.broker.clone());
+        let (directory, broker, machine) = (self.directory.clone(), self.broker.clone(), shard.machine.clone());
         let delete = move || {
+            // Records may still be on their way, and a checkpoint may be running.
+            machine.stop();
             // The files are removed one by one. If a crash cuts that off, the rest must not be taken for a shard.
             let old = format!("{number}{OLD}");
             if directory.names()?.contains(&old) {
