@@ -266,6 +266,11 @@ impl Node {
         number == CATALOG || self.wanted(number).contains(&self.options.member.number)
     }
 
+    /// Whether a shard is placed on this broker, or somebody reads it here.
+    fn needs(&self, number: u32) -> bool {
+        self.is_placed_here(number) || self.read_here.lock().contains(&number)
+    }
+
     /// Opens the shards that this broker needs.
     async fn open_shards(self: &Arc<Self>) -> Result<()> {
         if !self.has_copy(CATALOG) {
@@ -314,7 +319,7 @@ impl Node {
             // What fails now is tried again in the next round.
             let _ = self.open_shards().await;
             for number in shards() {
-                if self.is_placed_here(number) || self.read_here.lock().contains(&number) {
+                if self.needs(number) {
                     unneeded_since.remove(&number);
                 } else if let Some(shard) = self.shard(number)
                     && Types::now() - *unneeded_since.entry(number).or_insert_with(Types::now) > self.options.unneeded_max
@@ -369,7 +374,9 @@ impl Node {
     async fn follow(self: Arc<Self>, shard: Arc<Shard>) {
         // The copy may be deleted before it has become a member.
         while !shard.is_member() && shard.check().is_ok() {
-            if let Some(leader) = self.leader_of(shard.number).await {
+            if self.needs(shard.number)
+                && let Some(leader) = self.leader_of(shard.number).await
+            {
                 let question = Question::Join(shard.number, shard.id, self.options.member.clone());
                 if self.calls.ask::<Option<String>>(&leader, Lane::Control, &question, SHORT_PATIENCE).await.is_err() {
                     self.leaders.lock().remove(&shard.number);
