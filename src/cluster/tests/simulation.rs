@@ -57,6 +57,8 @@ struct NetState {
     paused: BTreeMap<String, InstantOf<Types>>,
     /// Of 100 frames, so many are lost, as many come twice, and as many come late.
     bad_percent: u64,
+    /// Frames with copied records, and the questions for them, take so many milliseconds longer.
+    copy_delay: u64,
 }
 
 struct NetTransport(Net, String);
@@ -75,12 +77,12 @@ impl Transport for NetTransport {
 
     fn send(&self, to: &str, lane: Lane, frame: Vec<u8>) {
         let link = (self.1.clone(), to.to_owned());
-        let bad_percent = {
+        let (bad_percent, copy_delay) = {
             let mut state = self.0.0.lock();
             if lane == Lane::Copies {
                 state.copies.insert(to.to_owned(), self.1.clone());
             }
-            state.bad_percent
+            (state.bad_percent, if lane == Lane::Copies { state.copy_delay } else { 0 })
         };
         let (copies, delay) = match below(100) {
             chance if chance < bad_percent => (0, 0),
@@ -92,6 +94,9 @@ impl Transport for NetTransport {
             let (net, link, frame) = (self.0.clone(), link.clone(), frame.clone());
             Types::spawn(async move {
                 nap(delay).await;
+                if copy_delay > 0 {
+                    sleep(copy_delay).await;
+                }
                 let end = {
                     let state = net.0.lock();
                     [&link.0, &link.1].into_iter().filter_map(|address| state.paused.get(address)).max().copied()
@@ -618,6 +623,22 @@ impl World {
         answer.ok().flatten()
     }
 
+    /// Cuts all links of a broker.
+    fn cut_off(&self, number: u32) {
+        let links = (1..=self.count).flat_map(|other| [(number, other), (other, number)]);
+        self.net.0.lock().cut.extend(links.map(|(from, to)| (from.to_string(), to.to_string())));
+    }
+
+    /// Adds a fourth broker. Returns two brokers between which shard 2 can move, and not be moved back for balance.
+    async fn add_broker(&mut self) -> (u32, u32) {
+        self.count = 4;
+        self.start(4, SimDisk::new(self.starts)).await;
+        sleep(2000).await;
+        self.node(1).move_copy(1, 1, 3).await.unwrap();
+        sleep(10_000).await;
+        (3, 2)
+    }
+
     /// Checks that all shards work on all brokers.
     async fn assert_works(&self) {
         self.append_to_all("orders", 2).await;
@@ -710,5 +731,68 @@ fn a_leader_that_cannot_reach_the_catalog_takes_records() {
         world.node(3).change(create("more", 8)).await.unwrap();
         let news = world.servers.lock()[&3].broker.topic("news").unwrap();
         news.partition_here(0).unwrap().append([Record::new("42")]).await.unwrap();
+    });
+}
+
+#[test]
+fn a_deleted_copy_takes_no_late_records() {
+    // The copy is deleted five seconds after its move. With some of these delays, it is waiting for records then.
+    for copy_delay in [300, 600, 900] {
+        Runtime::with_seed(1).block_on(async {
+            let mut world = World::with_orders().await;
+            let (source, target) = world.add_broker().await;
+            world.node(source).move_copy(2, source, target).await.unwrap();
+            let back_at = Types::now() + Duration::from_secs(3);
+            world.cut_off(source);
+            while Types::now() < back_at {
+                world.append_to_all("orders", 500).await;
+                sleep(200).await;
+            }
+            world.net.0.lock().copy_delay = copy_delay;
+            world.net.0.lock().cut.clear();
+            sleep(6000).await;
+            assert!(world.node(source).shard(2).is_none());
+            let log = world.servers.lock()[&source].broker.topic("orders").unwrap().partition_here(0).unwrap();
+            assert_eq!((log.log_start_offset(), log.log_end_offset()), (0, 0), "with a delay of {copy_delay} ms");
+        });
+    }
+}
+
+#[test]
+fn a_deleted_copy_does_not_join_again() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let (source, target) = world.add_broker().await;
+        // The new copy is deleted before it has heard that it is a member.
+        world.net.0.lock().copy_delay = 60_000;
+        world.node(1).move_copy(2, source, target).await.unwrap();
+        sleep(1000).await;
+        let copy = world.node(target).shard(2).unwrap();
+        world.node(1).move_copy(2, target, source).await.unwrap();
+        sleep(10_000).await;
+        assert_eq!(Arc::strong_count(&copy), 1, "the copy is still in use");
+        let members = world.node(source).shard(2).unwrap().metrics().membership_config;
+        assert_eq!(members.membership().get_node(&copy.id), None);
+    });
+}
+
+#[test]
+fn a_broker_deletes_a_topic_that_a_crash_has_taken_from_its_table() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        world.node(3).change(create("news", 3)).await.unwrap();
+        world.cut_off(3);
+        world.restart(&[3], SimDisk::after_kill).await;
+        world.node(1).change(delete("news", 3)).await.unwrap();
+        // These push the deletion out of the journals.
+        for _ in 0..200 {
+            world.node(1).change(create("orders", ORDERS)).await.unwrap_err();
+        }
+        sleep(2000).await;
+        let topics = || world.servers.lock()[&3].broker.topics().unwrap();
+        assert_eq!((topics().len(), world.node(3).catalog.name(3)), (2, None));
+        world.net.0.lock().cut.clear();
+        sleep(5000).await;
+        assert_eq!(topics(), ["orders"]);
     });
 }
