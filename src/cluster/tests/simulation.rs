@@ -1,5 +1,5 @@
 //! Three or five brokers and some clients, with power cuts, kills, pauses, failed syncs, full disks, new disks, and brokers that are removed.
-//! Links are cut in one direction or both, and frames are lost, late, doubled and out of order.
+//! Links are cut in one direction or both, and frames are lost, late, doubled and out of order. Copies move meanwhile.
 
 use crate::broker::{Broker, BrokerOptions};
 use crate::clock::{Clock, Timestamp};
@@ -366,7 +366,14 @@ impl World {
         let _ = Types::timeout(Duration::from_secs(1), renew).await;
     }
 
+    /// Tries to move a copy. That is possible only if there are more brokers than copies.
+    async fn move_any_copy(&self) {
+        let [shard, source, target] = [*shards().end(), self.count, self.count].map(|last| 1 + below(last.into()) as u32);
+        let _ = Types::timeout(Duration::from_secs(1), self.node(source).move_copy(shard, source, target)).await;
+    }
+
     async fn disturb(&mut self) {
+        self.net.0.lock().copy_delay = [0, 0, 200, 700][below(4) as usize];
         self.net.0.lock().bad_percent = [0, 0, 5, 20][below(4) as usize];
         // One broker, or now and then two or all of them at once.
         let first = 1 + below(self.count.into()) as u32;
@@ -466,9 +473,11 @@ async fn run(seed: u64) -> Summary {
         if below(3) == 0 {
             world.renew_topic().await;
         }
+        world.move_any_copy().await;
         world.disturb().await;
     }
     world.net.0.lock().bad_percent = 0;
+    world.net.0.lock().copy_delay = 0;
     sleep(5000).await;
     done.store(true, Ordering::Relaxed);
     for client in clients {
