@@ -244,7 +244,9 @@ impl Shard {
         }
         // Also if it is no member, because this proves that the others still follow this leader.
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([node]));
-        self.raft.change_membership(change, false).await.map_err(fatal)?;
+        // This may complete a change of votes. With `false`, those who lose theirs would be removed as well.
+        self.raft.change_membership(change, true).await.map_err(fatal)?;
+        self.joining.lock().remove(&node);
         Ok(true)
     }
 
