@@ -598,7 +598,10 @@ impl Node {
             {
                 return Some(Some(format!("broker {} is at {} already, and it is alive", other.number, other.address)));
             }
-        } else if !self.brokers().contains(&member.number) {
+        } else if members.get_node(&node).is_none()
+            && !self.main().metrics().membership_config.nodes().any(|(_, broker)| *broker == member)
+        {
+            // The broker was removed or replaced, or this one has not heard of it yet.
             return None;
         }
         shard.take_in(node, member);
@@ -831,7 +834,8 @@ impl Node {
             if !shard.raft.is_leader() {
                 shard.joining.lock().clear();
                 (leads_since, aged_at) = (Types::now(), Types::now());
-                if Types::now() >= next_tidying && !shard.has_vote(&self.options.member) {
+                // A copy can lose its vote and be removed without hearing of it. Only in the catalog is that for ever.
+                if Types::now() >= next_tidying && (shard.number != CATALOG || !shard.has_vote(&self.options.member)) {
                     next_tidying = Types::now() + TIDY_PAUSE;
                     let _ = self.join_again(&shard).await;
                 }

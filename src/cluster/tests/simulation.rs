@@ -8,7 +8,7 @@ use crate::cluster::machine::Session;
 use crate::cluster::node::{Node, NodeOptions};
 use crate::cluster::question::Question;
 use crate::cluster::raft::{Member, Runtime, Types, nap};
-use crate::cluster::shard::JournalSizes;
+use crate::cluster::shard::{JournalSizes, Shard};
 use crate::cluster::tests::history::{Event, violations};
 use crate::cluster::transport::{Inbox, Lane, Transport};
 use crate::cluster::wire::{Command, Sender, Wire};
@@ -632,6 +632,12 @@ impl World {
         answer.ok().flatten()
     }
 
+    /// The copy that leads a shard, as far as broker 1 knows.
+    fn leader(&self, shard: u32) -> Arc<Shard> {
+        let address = self.node(1).shard(shard).unwrap().leader_address().unwrap();
+        self.node(address.parse().unwrap()).shard(shard).unwrap()
+    }
+
     /// Cuts all links of a broker.
     fn cut_off(&self, number: u32) {
         let links = (1..=self.count).flat_map(|other| [(number, other), (other, number)]);
@@ -782,6 +788,36 @@ fn a_deleted_copy_does_not_join_again() {
         assert_eq!(Arc::strong_count(&copy), 1, "the copy is still in use");
         let members = world.node(source).shard(2).unwrap().metrics().membership_config;
         assert_eq!(members.membership().get_node(&copy.id), None);
+    });
+}
+
+#[test]
+fn a_copy_joins_again_if_it_has_not_heard_of_its_removal() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let (source, target) = world.add_broker().await;
+        let copy = world.node(source).shard(2).unwrap();
+        world.cut_off(source);
+        world.node(1).move_copy(2, source, target).await.unwrap();
+        sleep(3000).await;
+        assert!(world.leader(2).let_leave(copy.id).await.unwrap());
+        world.node(1).move_copy(2, target, source).await.unwrap();
+        world.net.0.lock().cut.clear();
+        sleep(10_000).await;
+        assert!(world.leader(2).metrics().membership_config.voter_ids().any(|id| id == copy.id));
+    });
+}
+
+#[test]
+fn a_replaced_broker_joins_no_shard_again() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        // It has another disk and another address than the broker 3 of the catalog.
+        let question = Question::Join(2, 42, Member { number: 3, address: "old".into() });
+        let before = world.leader(2).metrics().membership_config;
+        let _ = world.node(1).calls.ask::<Option<String>>("2", Lane::Control, &question, Duration::from_secs(1)).await;
+        sleep(1000).await;
+        assert_eq!(world.leader(2).metrics().membership_config.log_id(), before.log_id());
     });
 }
 
