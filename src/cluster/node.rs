@@ -846,7 +846,8 @@ impl Node {
                 // This broker has another address since its last start.
                 shard.take_in(shard.id, own.clone());
             }
-            let _ = shard.keep_members(&self.wanted(shard.number), &self.brokers()).await;
+            // If the next leader removes this copy, the answer never comes. A change that is half done is completed in a later round.
+            let _ = Types::timeout(TIDY_PAUSE, shard.keep_members(&self.wanted(shard.number), &self.brokers())).await;
             if shard.number == CATALOG {
                 self.expire_members(&shard, &mut leads_since).await;
                 self.place_shards().await;

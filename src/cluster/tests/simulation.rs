@@ -797,7 +797,12 @@ fn a_copy_joins_again_if_it_has_not_heard_of_its_removal() {
         let mut world = World::with_orders().await;
         let (source, target) = world.add_broker().await;
         let copy = world.node(source).shard(2).unwrap();
+        world.leader(2).raft.trigger().transfer_leader(copy.id).await.unwrap();
+        sleep(50).await;
+        assert!(copy.raft.is_leader());
         world.cut_off(source);
+        // Nobody will tell it what has become of this change.
+        copy.take_in(42, Member { number: target, address: target.to_string() });
         world.node(1).move_copy(2, source, target).await.unwrap();
         sleep(3000).await;
         assert!(world.leader(2).let_leave(copy.id).await.unwrap());
