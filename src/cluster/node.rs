@@ -651,7 +651,9 @@ impl Node {
             let answer: Outcome = self.calls.ask(address, Lane::Control, &Question::Remove(number), PATIENCE / 3).await?;
             return answer.map(drop);
         }
-        let Some(node) = members.nodes().find(|(_, member)| member.number == number).map(|(node, _)| *node) else {
+        // A removal counts only when a majority has it.
+        let mut nodes = members.nodes().chain(metrics.committed_membership_config.nodes());
+        let Some(node) = nodes.find(|(_, member)| member.number == number).map(|(node, _)| *node) else {
             bail!(NotFound, "the cluster has no broker {number}");
         };
         let is_there = node == self.id || is_alive(&metrics, node);
@@ -667,11 +669,10 @@ impl Node {
         }
         let (nodes, is_voter) = (BTreeSet::from([node]), voters.contains(&node));
         let change = if is_voter { ChangeMembers::RemoveVoters(nodes) } else { ChangeMembers::RemoveNodes(nodes) };
-        main.raft
-            .change_membership(change, false)
-            .await
-            .map(drop)
-            .map_err(|error| Error::new(ErrorKind::Unavailable, error.to_string()))
+        let Ok(result) = Types::timeout(PATIENCE / 3, main.raft.change_membership(change, false)).await else {
+            bail!(Unavailable, "no majority has agreed to remove broker {number}");
+        };
+        result.map(drop).map_err(|error| Error::new(ErrorKind::Unavailable, error.to_string()))
     }
 
     /// Whether a majority of the copies of a shard follows its leader.

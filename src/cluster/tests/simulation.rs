@@ -814,6 +814,27 @@ fn a_copy_joins_again_if_it_has_not_heard_of_its_removal() {
 }
 
 #[test]
+fn a_removal_ends_if_the_majority_is_lost_meanwhile() {
+    // Broker 3 has a vote, and broker 4 has none.
+    for number in [3, 4] {
+        Runtime::with_seed(1).block_on(async {
+            let mut world = World::with_orders().await;
+            world.add_broker().await;
+            let leader = world.node(1);
+            assert!(leader.main().raft.is_leader());
+            for other in [2, 3] {
+                world.node(other).main().raft.shutdown().await.unwrap();
+            }
+            // At the second try, `NotFound` would mean success.
+            for _ in 0..2 {
+                let result = Types::timeout(Duration::from_secs(30), leader.remove(number)).await.expect("it ends");
+                assert_eq!(result.unwrap_err().kind(), ErrorKind::Unavailable);
+            }
+        });
+    }
+}
+
+#[test]
 fn a_replaced_broker_joins_no_shard_again() {
     Runtime::with_seed(1).block_on(async {
         let world = World::with_orders().await;
