@@ -851,8 +851,10 @@ fn a_replaced_broker_joins_no_shard_again() {
 fn a_broker_deletes_a_topic_that_a_crash_has_taken_from_its_table() {
     Runtime::with_seed(1).block_on(async {
         let mut world = World::with_orders().await;
-        world.node(3).change(create("news", 3)).await.unwrap();
         world.cut_off(3);
+        world.node(1).change(create("news", 3)).await.unwrap();
+        // As if it had carried out the entry, and a power cut had taken that from its journal.
+        world.servers.lock()[&3].broker.create_copy("news", 3, TopicOptions::new().partitions(PARTITIONS)).unwrap();
         world.restart(&[3], SimDisk::after_kill).await;
         world.node(1).change(delete("news", 3)).await.unwrap();
         // These push the deletion out of the journals.
