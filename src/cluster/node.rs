@@ -340,8 +340,8 @@ impl Node {
             self.leaders.lock().remove(&number);
             return Ok(());
         }
-        if self.read_here.lock().contains(&number) {
-            // Somebody has begun to read meanwhile. This copy joins the others again.
+        if self.needs(number) {
+            // The shard has moved back meanwhile, or somebody has begun to read. This copy joins the others again.
             return Ok(());
         }
         self.shards.lock().remove(&number);

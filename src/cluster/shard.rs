@@ -247,7 +247,8 @@ impl Shard {
         // This may complete a change of votes. With `false`, those who lose theirs would be removed as well.
         self.raft.change_membership(change, true).await.map_err(fatal)?;
         self.joining.lock().remove(&node);
-        Ok(true)
+        // It may have been taken in again meanwhile.
+        Ok(self.metrics().membership_config.membership().get_node(&node).is_none())
     }
 
     /// Whether votes will move to other copies, which are not complete yet. Only the leader knows. `wanted` has the numbers of the brokers that
