@@ -20,7 +20,7 @@ use std::time::Duration;
 const QUESTIONS_MAX: usize = 10_000;
 
 const QUESTION: u8 = 1;
-const ANSWER: u8 = 2;
+pub(super) const ANSWER: u8 = 2;
 
 pub(crate) struct Calls {
     transport: Arc<dyn Transport>,

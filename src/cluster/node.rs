@@ -330,21 +330,33 @@ impl Node {
         }
     }
 
+    /// Asks the leader to remove a copy from its shard. Returns whether the copy can be deleted: it has no vote, and will never get one.
+    async fn leave(&self, shard: &Shard) -> bool {
+        let Some(leader) = self.leader_of(shard.number).await else { return false };
+        let question = Question::Leave(shard.number, shard.id);
+        // While a yes is on its way, the copy may be taken in again and get a vote. That cannot happen if it is silent, so only the second
+        // yes counts. The first one shows that the others do not need its answers.
+        for is_silent in [false, true] {
+            shard.is_silent.store(is_silent, Ordering::Release);
+            if !self.calls.ask(&leader, Lane::Control, &question, 2 * SHORT_PATIENCE).await.unwrap_or(false) {
+                // It may not lead any more.
+                self.leaders.lock().remove(&shard.number);
+                return false;
+            }
+        }
+        // Somebody may have begun to read meanwhile. With this lock, later readers wait for a new copy.
+        let read_here = self.read_here.lock();
+        !read_here.contains(&shard.number) && self.shards.lock().remove(&shard.number).is_some()
+    }
+
     /// Deletes the copy of a shard, if the leader agrees.
     async fn delete_copy(&self, shard: &Shard) -> Result<()> {
         let number = shard.number;
-        let Some(leader) = self.leader_of(number).await else { return Ok(()) };
-        let answer = self.calls.ask(&leader, Lane::Control, &Question::Leave(number, shard.id), 2 * SHORT_PATIENCE).await;
-        if !answer.unwrap_or(false) {
-            // It may not lead any more.
-            self.leaders.lock().remove(&number);
+        if !self.leave(shard).await {
+            // If it was removed, it joins the others again.
+            shard.is_silent.store(false, Ordering::Release);
             return Ok(());
         }
-        if self.needs(number) {
-            // The shard has moved back meanwhile, or somebody has begun to read. This copy joins the others again.
-            return Ok(());
-        }
-        self.shards.lock().remove(&number);
         // An error means that it has ended already.
         let _ = shard.raft.shutdown().await;
         let (directory, broker, machine) = (self.directory.clone(), self.broker.clone(), shard.machine.clone());
@@ -524,7 +536,7 @@ impl Node {
         let calls = &self.calls;
         match question {
             Question::ForNode(number, node, question) => {
-                let shard = self.shard(number).filter(|shard| shard.id == node);
+                let shard = self.shard(number).filter(|shard| shard.id == node && !shard.is_silent.load(Ordering::Acquire));
                 // A broker that was removed may not know it, and would go on leading.
                 if let Some(shard) = shard.filter(|_| number == CATALOG || self.addresses().contains(&asked.from)) {
                     shard.answer(&asked, *question).await;

@@ -22,7 +22,7 @@ pub(crate) enum Question {
     IsMoving(u32),
     /// A broker wants to have a copy of a shard. The answer is a reason why it cannot, or nothing. With the catalog, a new broker begins.
     Join(u32, u64, Member),
-    /// May a broker delete its copy of a shard? The leader answers yes or no.
+    /// A copy wants to leave its shard. The leader answers whether it has removed it.
     Leave(u32, u64),
     /// A copy of a shard shall move from one broker to another one. The answer is an [`Outcome`](crate::cluster::wire::Outcome).
     Move(u32, u32, u32),

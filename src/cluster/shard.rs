@@ -69,6 +69,8 @@ pub(crate) struct Shard {
     catalog: Arc<Catalog>,
     /// This broker has all records of the shard.
     pub(crate) is_ready: AtomicBool,
+    /// This copy is about to be deleted, and does not answer the others. See `Node::leave`.
+    pub(crate) is_silent: AtomicBool,
     /// Brokers that want to have a copy, if this one leads.
     pub(crate) joining: Mutex<BTreeMap<u64, Member>>,
     /// Where this copy sends to.
@@ -147,6 +149,7 @@ impl Shard {
             sizes,
             broker: node.broker.clone(),
             is_ready: AtomicBool::new(false),
+            is_silent: AtomicBool::new(false),
             calls: node.calls.clone(),
             catalog: node.catalog.clone(),
             joining: Mutex::default(),
@@ -235,7 +238,7 @@ impl Shard {
         }
     }
 
-    /// Whether a broker may delete its copy. Only the leader knows.
+    /// Removes a copy that has no vote. Returns whether that was done. Only the leader can do it.
     pub(crate) async fn let_leave(&self, node: u64) -> Result<bool> {
         let metrics = self.metrics();
         let members = metrics.membership_config.membership();
@@ -247,8 +250,7 @@ impl Shard {
         // This may complete a change of votes. With `false`, those who lose theirs would be removed as well.
         self.raft.change_membership(change, true).await.map_err(fatal)?;
         self.joining.lock().remove(&node);
-        // It may have been taken in again meanwhile.
-        Ok(self.metrics().membership_config.membership().get_node(&node).is_none())
+        Ok(true)
     }
 
     /// Whether votes will move to other copies, which are not complete yet. Only the leader knows. `wanted` has the numbers of the brokers that
@@ -336,7 +338,7 @@ impl Shard {
         }
         let members = metrics.membership_config.membership();
         let joining = std::mem::take(&mut *self.joining.lock());
-        for (node, member) in joining {
+        for (node, member) in joining.clone() {
             if self.number == CATALOG && self.machine.look(move |table| table.removed.contains(&node)).await {
                 // It has asked a moment before.
                 continue;
@@ -359,7 +361,9 @@ impl Shard {
         let has_rival =
             |node: &u64| all.iter().any(|(other, member)| other != node && member.number == all[node].number && is_alive(other));
         let is_ready = |node: &u64| is_wanted(node) && is_alive(node) && !has_rival(node) && has_nearly_all(&metrics, *node);
-        let ready: BTreeSet<_> = members.learner_ids().filter(is_ready).collect();
+        // If a copy has left a moment ago, its new address has brought it back. Its earlier answers do not count then.
+        let has_same_address = |node: &u64| joining.get(node).is_none_or(|member| *member == all[node]);
+        let ready: BTreeSet<_> = members.learner_ids().filter(is_ready).filter(has_same_address).collect();
         let there: BTreeSet<_> = present.union(&ready).map(|node| all[node].number).collect();
         let stay = if wanted.is_subset(&there) { present.iter().copied().filter(is_wanted).collect() } else { present.clone() };
         let next = voters(&all, &stay, &ready);

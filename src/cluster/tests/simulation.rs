@@ -3,6 +3,7 @@
 
 use crate::broker::{Broker, BrokerOptions};
 use crate::clock::{Clock, Timestamp};
+use crate::cluster::calls::ANSWER;
 use crate::cluster::catalog::{CATALOG, shards};
 use crate::cluster::machine::Session;
 use crate::cluster::node::{Node, NodeOptions};
@@ -42,6 +43,15 @@ async fn sleep(millis: u64) {
     Types::sleep(Duration::from_millis(millis)).await;
 }
 
+/// Waits up to half a minute for something that has to happen.
+async fn until(what: &str, has_happened: impl Fn() -> bool) {
+    let end = Types::now() + Duration::from_secs(30);
+    while !has_happened() {
+        assert!(Types::now() < end, "waited in vain until {what}");
+        sleep(1).await;
+    }
+}
+
 /// A network that loses, delays, repeats and reorders frames.
 #[derive(Clone, Default)]
 struct Net(Arc<Mutex<NetState>>);
@@ -59,6 +69,8 @@ struct NetState {
     bad_percent: u64,
     /// Frames with copied records, and the questions for them, take so many milliseconds longer.
     copy_delay: u64,
+    /// The same for answers that only say yes, for example to a copy that asks to leave.
+    yes_delay: u64,
 }
 
 struct NetTransport(Net, String);
@@ -77,12 +89,13 @@ impl Transport for NetTransport {
 
     fn send(&self, to: &str, lane: Lane, frame: Vec<u8>) {
         let link = (self.1.clone(), to.to_owned());
-        let (bad_percent, copy_delay) = {
+        let is_yes = matches!(frame[..], [ANSWER, _, _, _, _, _, _, _, _, 1]);
+        let (bad_percent, more_delay) = {
             let mut state = self.0.0.lock();
             if lane == Lane::Copies {
                 state.copies.insert(to.to_owned(), self.1.clone());
             }
-            (state.bad_percent, if lane == Lane::Copies { state.copy_delay } else { 0 })
+            (state.bad_percent, u64::from(lane == Lane::Copies) * state.copy_delay + u64::from(is_yes) * state.yes_delay)
         };
         let (copies, delay) = match below(100) {
             chance if chance < bad_percent => (0, 0),
@@ -94,8 +107,8 @@ impl Transport for NetTransport {
             let (net, link, frame) = (self.0.clone(), link.clone(), frame.clone());
             Types::spawn(async move {
                 nap(delay).await;
-                if copy_delay > 0 {
-                    sleep(copy_delay).await;
+                if more_delay > 0 {
+                    sleep(more_delay).await;
                 }
                 let end = {
                     let state = net.0.lock();
@@ -374,6 +387,7 @@ impl World {
 
     async fn disturb(&mut self) {
         self.net.0.lock().copy_delay = [0, 0, 200, 700][below(4) as usize];
+        self.net.0.lock().yes_delay = [0, 0, 0, 700][below(4) as usize];
         self.net.0.lock().bad_percent = [0, 0, 5, 20][below(4) as usize];
         // One broker, or now and then two or all of them at once.
         let first = 1 + below(self.count.into()) as u32;
@@ -478,6 +492,7 @@ async fn run(seed: u64) -> Summary {
     }
     world.net.0.lock().bad_percent = 0;
     world.net.0.lock().copy_delay = 0;
+    world.net.0.lock().yes_delay = 0;
     sleep(5000).await;
     done.store(true, Ordering::Relaxed);
     for client in clients {
@@ -788,6 +803,49 @@ fn a_deleted_copy_does_not_join_again() {
         assert_eq!(Arc::strong_count(&copy), 1, "the copy is still in use");
         let members = world.node(source).shard(2).unwrap().metrics().membership_config;
         assert_eq!(members.membership().get_node(&copy.id), None);
+    });
+}
+
+#[test]
+fn a_deleted_copy_has_no_vote() {
+    for pause in [0, 500, 1000, 1500] {
+        Runtime::with_seed(1).block_on(async {
+            let mut world = World::with_orders().await;
+            let (source, target) = world.add_broker().await;
+            let copy = world.node(source).shard(2).unwrap();
+            let members = || world.leader(2).metrics().membership_config;
+            world.node(source).move_copy(2, source, target).await.unwrap();
+            // Broker 1 leads the catalog, so the source does not hear that the shard moves back.
+            world.net.0.lock().cut.insert(("1".into(), source.to_string()));
+            world.net.0.lock().yes_delay = 900;
+            until("the copy asks to leave", || members().membership().get_node(&copy.id).is_none()).await;
+            sleep(pause).await;
+            world.node(1).move_copy(2, target, source).await.unwrap();
+            // An old request to join arrives while the permission to leave is on its way.
+            world.leader(2).take_in(copy.id, world.node(source).options.member.clone());
+            sleep(3000).await;
+            let has_vote = members().voter_ids().any(|id| id == copy.id);
+            assert_eq!(has_vote, world.node(source).has_copy(2), "after a pause of {pause} ms");
+            world.net.0.lock().cut.clear();
+            let node = world.node(source);
+            until("the shard is back", || node.shard(2).is_some_and(|copy| copy.has_vote(&node.options.member))).await;
+        });
+    }
+}
+
+#[test]
+fn a_copy_stays_if_somebody_begins_to_read_while_it_leaves() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let (source, target) = world.add_broker().await;
+        let copy = world.node(source).shard(2).unwrap();
+        world.node(source).move_copy(2, source, target).await.unwrap();
+        until("the copy is silent", || copy.is_silent.load(Ordering::Acquire)).await;
+        assert!(world.node(source).poll_copy(2, Waker::noop()).unwrap());
+        let log = world.servers.lock()[&source].broker.topic("orders").unwrap().partition_here(0).unwrap();
+        world.append_to_all("orders", 1).await;
+        until("the reader gets the new record", || log.read(1).next().map(Result::unwrap).is_some()).await;
+        assert_eq!(world.node(source).shard(2).unwrap().id, copy.id);
     });
 }
 
