@@ -31,6 +31,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Waker;
+use std::thread;
 use std::time::Duration;
 
 const PARTITIONS: u32 = 2;
@@ -846,6 +847,45 @@ fn a_copy_stays_if_somebody_begins_to_read_while_it_leaves() {
         world.append_to_all("orders", 1).await;
         until("the reader gets the new record", || log.read(1).next().map(Result::unwrap).is_some()).await;
         assert_eq!(world.node(source).shard(2).unwrap().id, copy.id);
+    });
+}
+
+#[test]
+fn only_the_copy_that_asks_to_leave_is_removed() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let leader = world.leader(2);
+        let members = || leader.metrics().committed_membership_config.membership().clone();
+        // Nobody waits for this change of votes, so it stays half done.
+        let change = leader.raft.change_membership([leader.id], true);
+        Types::timeout(Duration::from_micros(1), change).await.unwrap_err();
+        until("the first half is done", || members().get_joint_config().len() == 2).await;
+        assert!(leader.let_leave(42).await.unwrap());
+        until("the second half is done", || members().get_joint_config().len() == 1).await;
+        assert_eq!(members().learner_ids().count(), 2);
+    });
+}
+
+#[test]
+fn a_deletion_waits_for_a_running_checkpoint() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let machine = world.node(1).shard(2).unwrap().machine.clone();
+        let (stopping, deletions) = (machine.clone(), Arc::new(Mutex::new(Vec::new())));
+        let begun = deletions.clone();
+        world.disk(1).on_sync(move || {
+            let stopping = stopping.clone();
+            let deletion = thread::spawn(move || stopping.stop());
+            thread::sleep(Duration::from_millis(50));
+            begun.lock().push((deletion.is_finished(), deletion));
+        });
+        machine.checkpoint().unwrap();
+        world.disk(1).on_sync(|| {});
+        for (was_finished, deletion) in deletions.lock().drain(..) {
+            assert!(!was_finished, "the files could be deleted during a sync");
+            deletion.join().unwrap();
+        }
+        assert_eq!(machine.checkpoint().unwrap_err().kind(), ErrorKind::Closed);
     });
 }
 
