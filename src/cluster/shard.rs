@@ -242,7 +242,8 @@ impl Shard {
     pub(crate) async fn let_leave(&self, node: u64) -> Result<bool> {
         let metrics = self.metrics();
         let members = metrics.membership_config.membership();
-        if !self.raft.is_leader() || members.voter_ids().any(|voter| voter == node) {
+        // A leader could give a vote to itself, also while it is silent. So it has to hand over first.
+        if !self.raft.is_leader() || !self.is_member() || node == self.id || members.voter_ids().any(|voter| voter == node) {
             return Ok(false);
         }
         // Also if it is no member, because this proves that the others still follow this leader.
@@ -391,8 +392,11 @@ impl Shard {
         let members = metrics.membership_config.membership();
         let mut voters: Vec<_> = members.voter_ids().filter_map(|node| Some((members.get_node(&node)?.number, node))).collect();
         voters.sort_unstable();
-        let Some(&(_, next)) = voters.get(self.number as usize % voters.len().max(1)) else { return Ok(()) };
-        if next != self.id && is_alive(&metrics, next) && has_nearly_all(&metrics, next) {
+        // A leader without a vote hands over to anybody, so that it can leave.
+        let choices = if members.voter_ids().any(|node| node == self.id) { 1 } else { voters.len() };
+        let mut in_turn = voters.iter().map(|(_, node)| *node).cycle().skip(self.number as usize).take(choices);
+        if let Some(next) = in_turn.find(|next| *next != self.id && is_alive(&metrics, *next) && has_nearly_all(&metrics, *next))
+        {
             self.raft.trigger().transfer_leader(next).await.map_err(fatal)?;
         }
         Ok(())

@@ -890,6 +890,25 @@ fn a_deletion_waits_for_a_running_checkpoint() {
 }
 
 #[test]
+fn a_leader_hands_over_before_it_leaves() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let (source, target) = world.add_broker().await;
+        let copy = world.node(source).shard(2).unwrap();
+        world.leader(2).raft.trigger().transfer_leader(copy.id).await.unwrap();
+        until("the source leads", || copy.raft.is_leader()).await;
+        // It would be the turn of broker 4 to lead.
+        world.cut_off(4);
+        world.node(1).move_copy(2, source, target).await.unwrap();
+        until("the source has no vote", || !copy.has_vote(&world.node(source).options.member)).await;
+        sleep(50).await;
+        assert!(copy.raft.is_leader());
+        assert!(!copy.let_leave(copy.id).await.unwrap());
+        until("the copy is deleted", || world.node(source).shard(2).is_none()).await;
+    });
+}
+
+#[test]
 fn a_copy_joins_again_if_it_has_not_heard_of_its_removal() {
     Runtime::with_seed(1).block_on(async {
         let mut world = World::with_orders().await;
