@@ -401,7 +401,8 @@ impl Topic {
     pub fn partition(&self, partition: u32) -> Result<Partition> {
         let log = self.partition_here(partition)?;
         log.wait_for_copy()?;
-        Ok(log)
+        // A new copy may have taken its place meanwhile.
+        if log.is_closed() { self.partition_here(partition) } else { Ok(log) }
     }
 
     /// Opens a partition as this broker has it. If only other brokers have its records, it is empty.

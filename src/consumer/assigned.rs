@@ -89,13 +89,13 @@ impl Assigned {
         let committed = committed.map(|committed| committed.offset);
         // The program sees this position if the partition cannot be opened now.
         self.position = if let Some(StartAt::Offset(offset)) = self.start { offset } else { committed.unwrap_or(0) };
-        let log = topic.partition_here(self.partition.partition)?;
         #[cfg(feature = "cluster")]
-        if !log.poll_copy(&self.signal.clone().into())? {
+        if !topic.partition_here(self.partition.partition)?.poll_copy(&self.signal.clone().into())? {
             // Only other brokers have the records, and a poll does not wait for a part of its partitions.
             self.is_idle = true;
             return Ok(());
         }
+        let log = topic.partition_here(self.partition.partition)?;
         let start = self.start.or(committed.map(StartAt::Offset)).unwrap_or(options.start_at);
         (self.topic_id, self.reader) = (topic.id(), Some(log.read(self.position).level(options.read_level)));
         self.log = Some(log);
