@@ -80,7 +80,9 @@ pub(crate) struct Node {
     shards: Mutex<BTreeMap<u32, Arc<Shard>>>,
     /// The shards that somebody on this broker reads. They are copied to this broker, wherever else they are.
     read_here: Mutex<BTreeSet<u32>>,
-    /// Grows when all records of a shard have arrived.
+    /// Why shards could not be opened at the last try.
+    open_errors: Mutex<BTreeMap<u32, Error>>,
+    /// Grows when all records of a shard have arrived, or cannot arrive.
     arrivals: Watermark,
     /// Where the leaders of shards were that this broker has no copy of.
     leaders: Mutex<BTreeMap<u32, String>>,
@@ -94,7 +96,7 @@ impl Node {
         let (parent, _) = broker.owned_directory()?;
         let directory = parent.create_directory(CLUSTER_DIRECTORY)?;
         parent.sync()?;
-        // A killed process may have renamed a shard. A power cut must not bring it back without its records.
+        // A killed process may not have synced what it has created or removed.
         directory.sync()?;
         for number in directory.names()?.iter().filter_map(|name| name.strip_suffix(OLD)?.parse().ok()) {
             remove_shard(&*directory, broker, number)?;
@@ -114,6 +116,7 @@ impl Node {
             outboxes,
             shards: Mutex::default(),
             read_here: Mutex::default(),
+            open_errors: Mutex::default(),
             arrivals: Watermark::default(),
             leaders: Mutex::default(),
             stop: Types::watch_channel(false).0,
@@ -181,12 +184,13 @@ impl Node {
     /// Whether this broker has all records of a shard. If not, it gets a copy, and `waker` is called when that is here.
     ///
     /// # Errors
-    /// `Poisoned` if the copy has failed before it was complete.
+    /// `Poisoned` if the copy has failed before it was complete. An error of the disk, as long as it cannot be created.
     pub(crate) fn poll_copy(&self, number: u32, waker: &Waker) -> Result<bool> {
         // Also if the copy is here: it may have to move, and whoever reads it keeps it.
         self.read_here.lock().insert(number);
-        let look =
-            || if self.has_copy(number) { Some(Ok(true)) } else { self.failure(number).map(|error| Err(poisoned(&error))) };
+        let open_error = || self.open_errors.lock().get(&number).cloned();
+        let error = || self.failure(number).map(|error| poisoned(&error)).or_else(open_error);
+        let look = || if self.has_copy(number) { Some(Ok(true)) } else { error().map(Err) };
         self.arrivals.poll_for(Some(waker), look).unwrap_or(Ok(false))
     }
 
@@ -215,7 +219,9 @@ impl Node {
         }
         // From here on, all topics are known that the other shards may have records of.
         while !self.has_all_shards() {
-            self.open_shards().await?;
+            for number in shards() {
+                self.open_shard(number).await?;
+            }
             Types::sleep(RETRY_PAUSE).await;
             self.check()?;
         }
@@ -271,38 +277,37 @@ impl Node {
         self.is_placed_here(number) || self.read_here.lock().contains(&number)
     }
 
-    /// Opens the shards that this broker needs.
-    async fn open_shards(self: &Arc<Self>) -> Result<()> {
+    /// Opens a shard, if this broker needs it.
+    async fn open_shard(self: &Arc<Self>, number: u32) -> Result<()> {
         if !self.has_copy(CATALOG) {
             return Ok(());
         }
-        let (places, present) = (self.catalog.places(), self.directory.names()?);
-        for number in shards() {
-            let is_founder = !places.brokers.contains_key(&number) && places.founder == self.id;
+        let places = self.catalog.places();
+        let is_founder = !places.brokers.contains_key(&number) && places.founder == self.id;
+        if self.shard(number).is_none() {
+            let names = self.directory.names()?;
+            if names.contains(&format!("{number}{OLD}")) {
+                // Its deletion has failed.
+                let (directory, broker) = (self.directory.clone(), self.broker.clone());
+                on_disk(move || remove_shard(&*directory, &broker.upgrade()?, number)).await?;
+            }
             let is_read = self.read_here.lock().contains(&number);
             // The others may still need the vote of a copy that shall be elsewhere.
-            let is_present = present.contains(&number.to_string());
+            let is_present = names.contains(&number.to_string());
             if !(is_founder || is_read || is_present || places.brokers.contains_key(&number) && self.is_placed_here(number)) {
-                continue;
+                return Ok(());
             }
-            let shard = match self.shard(number) {
-                Some(shard) => shard,
-                None => {
-                    let (id, broker) = (self.broker.upgrade()?.fork_random().u64(1..), self.broker.clone());
-                    let first = move || if is_founder { Table::of(&broker.upgrade()?, number) } else { Ok(Table::default()) };
-                    let shard = Shard::open(self, number, id, first).await?;
-                    self.shards.lock().insert(number, shard.clone());
-                    self.begin_work(&shard);
-                    shard
-                }
-            };
-            if is_founder {
-                // An error means that this was done before.
-                let _ = shard.raft.initialize(BTreeMap::from([(shard.id, self.options.member.clone())])).await;
-                if !shard.raft.is_leader() {
-                    // Until it leads, a power cut could take back that the shard exists. The next round looks again.
-                    continue;
-                }
+            let (id, broker) = (self.broker.upgrade()?.fork_random().u64(1..), self.broker.clone());
+            let first = move || if is_founder { Table::of(&broker.upgrade()?, number) } else { Ok(Table::default()) };
+            let shard = Shard::open(self, number, id, first).await?;
+            self.shards.lock().insert(number, shard.clone());
+            self.begin_work(&shard);
+        }
+        if is_founder && let Some(shard) = self.shard(number) {
+            // An error means that this was done before.
+            let _ = shard.raft.initialize(BTreeMap::from([(shard.id, self.options.member.clone())])).await;
+            // Until it leads, a power cut could take back that the shard exists. The next round looks again.
+            if shard.raft.is_leader() {
                 let brokers = BTreeSet::from([self.options.member.number]);
                 // If this fails, the next round tries it again.
                 let _ = self.change(Change::Place { shard: number, seen: None, brokers }).await;
@@ -317,8 +322,13 @@ impl Node {
         loop {
             self.rest().await;
             // What fails now is tried again in the next round.
-            let _ = self.open_shards().await;
             for number in shards() {
+                if let Err(error) = self.open_shard(number).await {
+                    self.open_errors.lock().insert(number, error);
+                    self.arrivals.increment();
+                } else {
+                    self.open_errors.lock().remove(&number);
+                }
                 if self.needs(number) {
                     unneeded_since.remove(&number);
                 } else if let Some(shard) = self.shard(number)
@@ -364,12 +374,7 @@ impl Node {
             // Records may still be on their way, and a checkpoint may be running.
             machine.stop();
             // The files are removed one by one. If a crash cuts that off, the rest must not be taken for a shard.
-            let old = format!("{number}{OLD}");
-            if directory.names()?.contains(&old) {
-                directory.remove_directory(&old)?;
-            }
-            directory.rename(&number.to_string(), &old)?;
-            directory.sync()?;
+            directory.rename(&number.to_string(), &format!("{number}{OLD}"))?;
             remove_shard(&*directory, &broker.upgrade()?, number)
         };
         on_disk(delete).await
@@ -700,6 +705,8 @@ impl Node {
 
 /// Removes a shard whose directory has lost its name, and the copies of its partitions.
 fn remove_shard(directory: &dyn Directory, broker: &Broker, number: u32) -> Result<()> {
+    // A power cut must not bring the shard back without its records.
+    directory.sync()?;
     // If the shard is here again, the copies belong to it.
     let is_gone = !directory.names()?.contains(&number.to_string());
     for name in broker.topics()?.iter().filter(|_| is_gone) {

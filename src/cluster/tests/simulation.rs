@@ -909,6 +909,39 @@ fn a_leader_hands_over_before_it_leaves() {
 }
 
 #[test]
+fn a_reader_hears_that_a_copy_cannot_be_created() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let (_, target) = world.add_broker().await;
+        let broker = world.servers.lock()[&target].broker.clone();
+        // This file is in the way of the shard.
+        world.node(target).directory.create("2").unwrap();
+        let consumer = Mutex::new(broker.consumer().assign([("orders", 0)]).build().unwrap());
+        until("the poll fails", || consumer.lock().poll(Duration::ZERO).is_err()).await;
+        world.node(target).directory.remove("2").unwrap();
+        until("the record is here", || consumer.lock().poll(Duration::ZERO).is_ok_and(|records| records.len() == 1)).await;
+    });
+}
+
+#[test]
+fn a_deletion_that_has_failed_is_finished_later() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let (source, target) = world.add_broker().await;
+        let is_half_done = || world.node(source).directory.names().unwrap().contains(&"2-old".to_owned());
+        // This file is in the way of the empty copy.
+        let orders = world.disk(source).root().open_directory("orders").unwrap();
+        orders.create("0~new").unwrap();
+        world.node(source).move_copy(2, source, target).await.unwrap();
+        until("the deletion fails", is_half_done).await;
+        orders.remove("0~new").unwrap();
+        until("the deletion is finished", || !is_half_done()).await;
+        let log = world.servers.lock()[&source].broker.topic("orders").unwrap().partition_here(0).unwrap();
+        assert_eq!(log.log_end_offset(), 0);
+    });
+}
+
+#[test]
 fn a_copy_joins_again_if_it_has_not_heard_of_its_removal() {
     Runtime::with_seed(1).block_on(async {
         let mut world = World::with_orders().await;
