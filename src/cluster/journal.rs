@@ -83,6 +83,11 @@ impl Journal {
         sync(&self.log)
     }
 
+    /// Ends all work on the files, also in the background, because they will be removed.
+    pub(crate) fn abandon(&self) {
+        self.log.abandon();
+    }
+
     /// The first entry that is needed if at least so many bytes are to be kept.
     pub(crate) fn first_of_last(&self, bytes: u64) -> Result<u64> {
         Ok(self.log.expired_before(Retention::Bytes(bytes))? + self.promises.get().shift)

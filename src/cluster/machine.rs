@@ -329,6 +329,7 @@ impl Machine {
     /// Waits for all writes, and refuses later ones. The files can be deleted then, and another copy can take their place.
     pub(crate) fn stop(&self) {
         *self.is_stopped.write() = true;
+        self.journal.abandon();
     }
 
     /// Makes [`Machine::stop`] wait until the result is dropped. Fails if that was called before.

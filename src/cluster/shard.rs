@@ -62,7 +62,7 @@ pub(crate) struct Shard {
     pub(crate) id: u64,
     pub(crate) raft: Raft,
     pub(crate) machine: Machine,
-    journal: Journal,
+    pub(super) journal: Journal,
     sizes: JournalSizes,
     broker: WeakBroker,
     calls: Arc<Calls>,

@@ -802,6 +802,7 @@ fn a_deleted_copy_does_not_join_again() {
         world.node(1).move_copy(2, target, source).await.unwrap();
         sleep(10_000).await;
         assert_eq!(Arc::strong_count(&copy), 1, "the copy is still in use");
+        assert_eq!(copy.journal.first_of_last(0).unwrap_err().kind(), ErrorKind::Closed);
         let members = world.node(source).shard(2).unwrap().metrics().membership_config;
         assert_eq!(members.membership().get_node(&copy.id), None);
     });
