@@ -363,9 +363,9 @@ impl Node {
     async fn delete_copy(&self, shard: &Shard) -> Result<()> {
         let number = shard.number;
         if !self.leave(shard).await {
-            // If it was removed, it joins the others again.
             shard.is_silent.store(false, Ordering::Release);
-            return Ok(());
+            // It may have been removed, and gets no records until it has joined again.
+            return if self.needs(number) { self.join_again(shard).await } else { Ok(()) };
         }
         // An error means that it has ended already.
         let _ = shard.raft.shutdown().await;

@@ -846,7 +846,8 @@ fn a_copy_stays_if_somebody_begins_to_read_while_it_leaves() {
         assert!(world.node(source).poll_copy(2, Waker::noop()).unwrap());
         let log = world.servers.lock()[&source].broker.topic("orders").unwrap().partition_here(0).unwrap();
         world.append_to_all("orders", 1).await;
-        until("the reader gets the new record", || log.read(1).next().map(Result::unwrap).is_some()).await;
+        sleep(600).await;
+        assert_eq!(log.log_end_offset(), 2);
         assert_eq!(world.node(source).shard(2).unwrap().id, copy.id);
     });
 }
