@@ -357,8 +357,13 @@ impl Producer {
             _ => partitions.open(topic, partition, options)?,
         };
         drop(partitions);
-        // A partition does not know whether it was closed or its topic was deleted.
-        open.push(record, share).map_err(|error| topic.check().err().unwrap_or(error))
+        match open.push(record, share) {
+            Ok(receipt) => Ok(receipt),
+            #[cfg(feature = "cluster")]
+            Err(_) if open.log.is_replicated() && open.state.lock().is_over => self.send_again(topic, partition, record),
+            // A partition does not know whether it was closed or its topic was deleted.
+            Err(error) => Err(topic.check().err().unwrap_or(error)),
+        }
     }
 
     /// Begins to store everything that was sent before this call.
@@ -503,6 +508,7 @@ impl Pending<()> for Flush {
             let is_done = open.report_error(*reports).map_or_else(is_done, Err);
             if is_done.is_err()
                 && open.log.is_closed()
+                && !open.log.is_replicated()
                 && let Some(producer) = self.producer.upgrade()
             {
                 // It can store nothing any more. One that has failed can be reopened, and may bring its records back.
@@ -548,6 +554,8 @@ struct State {
     sent: Option<Arc<SentBatch>>,
     /// The timer will append what is open then.
     is_scheduled: bool,
+    /// The producer forgets this batch, so it takes no more records.
+    is_over: bool,
     /// The last batch that was handed over to the other brokers, until they have it.
     on_its_way: Option<Arc<SentBatch>>,
     /// Counts the truncations that no flush has to report any more.
@@ -622,7 +630,9 @@ impl OpenBatch {
     fn has_reported_all(&self) -> bool {
         let is_idle = |state: &State| state.sent.is_none() && state.on_its_way.is_none() && state.error.unreported.is_none();
         self.log.wait_for_close();
-        self.state.try_lock().is_some_and(|mut state| !self.note_cut(&mut state) && is_idle(&state))
+        let Some(mut state) = self.state.try_lock() else { return false };
+        state.is_over = !self.note_cut(&mut state) && is_idle(&state);
+        state.is_over
     }
 
     /// Adds a small record to others that linger, if nothing else is due. This never waits, so the caller may hold the producer's lock.
@@ -673,7 +683,10 @@ impl OpenBatch {
                 }
             }
             // Under the lock: a batch that is over may have been replaced, and no flush would find this record.
-            self.log.check_not_closed()?;
+            // Until then, a cluster also takes records through a copy that is closed.
+            if state.is_over || !self.log.is_replicated() {
+                self.log.check_not_closed()?;
+            }
             let len = state.batch.framed_len();
             if state.sent.is_none() || (len < batch_bytes && len + record_len <= len_max) {
                 break state;

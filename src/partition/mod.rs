@@ -463,10 +463,10 @@ impl Partition {
         self.has_failed() && self.inner.stopped().kind() == ErrorKind::Closed
     }
 
-    /// Fails if the partition was closed or deleted. In a cluster, the other brokers say whether it takes records.
+    /// Fails if the partition was closed or deleted.
     #[inline]
     pub(crate) fn check_not_closed(&self) -> Result<()> {
-        if self.is_closed() && !self.is_replicated() { self.inner.check() } else { Ok(()) }
+        if self.is_closed() { self.inner.check() } else { Ok(()) }
     }
 
     /// Whether the partition takes no more records: it is closed, or a write has failed.

@@ -4,6 +4,15 @@ use super::*;
 use crate::replication::Done;
 use std::ops::Range;
 
+impl Producer {
+    /// Sends a record that has waited while the copy of its partition was replaced.
+    #[cold]
+    #[inline(never)]
+    pub(super) fn send_again(&self, topic: &Topic, partition: u32, record: &Record<'_>) -> Result<Receipt> {
+        self.send_any(topic, Some(partition), record)
+    }
+}
+
 impl OpenBatch {
     /// Hands the open batch over to the brokers with copies of the partition.
     pub(super) fn hand_over(&self, mut state: MutexGuard<'_, State>) {

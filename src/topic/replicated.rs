@@ -59,46 +59,6 @@ mod tests {
     use crate::disk::SimDisk;
 
     #[test]
-    #[cfg(feature = "cluster")]
-    fn readers_get_the_copy_that_they_have_waited_for() -> Result<()> {
-        use crate::replication::{Change, Done, Replication};
-        use std::{task::Waker, time::Duration};
-
-        /// Replaces the copy of this topic while the next reader waits.
-        #[derive(Debug, Default)]
-        struct Renewing(Mutex<Option<Topic>>);
-        impl Replication for Renewing {
-            fn poll_copy(&self, _: u128, partition: u32, _: &Waker) -> Result<bool> {
-                self.0.lock().take().map_or(Ok(()), |topic| topic.renew_copy(partition, 7)).map(|()| true)
-            }
-            fn begin(&self, _: Change, _: Arc<dyn Done>) -> Result<()> {
-                bail!(Unavailable, "there are no other brokers")
-            }
-            fn wait_for_room(&self, _: u128, _: u32, _: Duration) -> Result<()> {
-                Ok(())
-            }
-            fn has_copy(&self, _: u128, _: u32) -> bool {
-                true
-            }
-            fn close(&self) -> Result<()> {
-                Ok(())
-            }
-            fn leave(&self) {}
-        }
-
-        let (broker, cluster) = (crate::Broker::options().open_in_memory()?, Arc::<Renewing>::default());
-        let topic = broker.create_topic("orders", TopicOptions::new().partitions(2))?;
-        broker.replicate(1, cluster.clone())?;
-        *cluster.0.lock() = Some(topic.clone());
-        assert_eq!(topic.partition(0)?.log_end_offset(), 7);
-        *cluster.0.lock() = Some(topic);
-        let mut consumer = broker.consumer().assign([("orders", 1)]).start_at(crate::StartAt::Latest).build()?;
-        consumer.poll(Duration::ZERO)?;
-        assert_eq!(consumer.position(("orders", 1))?, 7);
-        Ok(())
-    }
-
-    #[test]
     fn directories_of_an_operator_stay() -> Result<()> {
         for left_over in ["0~new", "0~old"] {
             let topic = SimDisk::new(1).root();

@@ -1,8 +1,9 @@
-//! Tests on openraft's simulated runtime: one thread, simulated disks, and a clock that jumps to the next event. The same seed gives the same
-//! run.
+//! Most of these tests use openraft's simulated runtime: one thread, simulated disks, and a clock that jumps to the next event. The same
+//! seed gives the same run.
 
 #[path = "../../../tests/support/history.rs"]
 mod history;
+mod renewal;
 mod simulation;
 mod storage;
 mod wire;

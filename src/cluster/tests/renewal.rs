@@ -1,0 +1,93 @@
+//! The copy of a partition is replaced while a program uses it.
+
+use crate::replication::{Change, Done, Replication};
+use crate::{Broker, Record, Result, StartAt, Topic, TopicOptions};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+/// Stands for the other brokers. It notes changes, and never carries them out.
+#[derive(Default)]
+struct Others {
+    begun: Mutex<Vec<Change>>,
+    /// What another thread does the next time that somebody waits for the other brokers.
+    meanwhile: Mutex<Option<Action>>,
+}
+
+type Action = Box<dyn FnOnce() -> Result<()> + Send>;
+
+debug!(Others, |others| begun: others.begun);
+
+impl Others {
+    fn during_next_wait(&self, act: impl FnOnce() -> Result<()> + Send + 'static) {
+        *self.meanwhile.lock() = Some(Box::new(act));
+    }
+
+    fn wait(&self) -> Result<()> {
+        let act = self.meanwhile.lock().take();
+        act.map_or(Ok(()), |act| act())
+    }
+}
+
+impl Replication for Others {
+    fn begin(&self, change: Change, _: Arc<dyn Done>) -> Result<()> {
+        self.begun.lock().push(change);
+        Ok(())
+    }
+
+    fn wait_for_room(&self, _: u128, _: u32, _: Duration) -> Result<()> {
+        self.wait()
+    }
+
+    fn has_copy(&self, _: u128, _: u32) -> bool {
+        true
+    }
+
+    fn poll_copy(&self, _: u128, _: u32, _: &Waker) -> Result<bool> {
+        self.wait().map(|()| true)
+    }
+
+    fn close(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn leave(&self) {}
+}
+
+fn orders() -> Result<(Broker, Topic, Arc<Others>)> {
+    let (broker, others) = (Broker::options().open_in_memory()?, Arc::<Others>::default());
+    let orders = broker.create_topic("orders", TopicOptions::new())?;
+    broker.replicate(1, others.clone())?;
+    Ok((broker, orders, others))
+}
+
+#[test]
+fn readers_get_the_copy_that_they_have_waited_for() -> Result<()> {
+    let (broker, orders, others) = orders()?;
+    let topic = orders.clone();
+    others.during_next_wait(move || topic.renew_copy(0, 7));
+    assert_eq!(orders.partition(0)?.log_end_offset(), 7);
+    others.during_next_wait(move || orders.renew_copy(0, 9));
+    let mut consumer = broker.consumer().assign([("orders", 0)]).start_at(StartAt::Latest).build()?;
+    consumer.poll(Duration::ZERO)?;
+    assert_eq!(consumer.position(("orders", 0))?, 9);
+    Ok(())
+}
+
+#[test]
+fn a_flush_finds_a_record_that_has_waited() -> Result<()> {
+    let (broker, orders, others) = orders()?;
+    let producer = broker.producer().linger(Duration::from_secs(60)).build()?;
+    let (topic, same_producer) = (orders.clone(), producer.clone());
+    others.during_next_wait(move || {
+        topic.renew_copy(0, 0)?;
+        same_producer.send(&topic, Record::new("faster")).map(drop)
+    });
+    producer.send(&orders, Record::new("slower"))?;
+    drop(producer.flush());
+    let has_it =
+        |change: &Change| matches!(change, Change::Append { batch, .. } if batch.windows(6).any(|bytes| bytes == b"slower"));
+    assert!(others.begun.lock().iter().any(has_it));
+    Ok(())
+}
