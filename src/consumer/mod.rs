@@ -408,8 +408,14 @@ impl Consumer {
     pub fn seek(&mut self, partition: impl Into<TopicPartition>, start: impl Into<StartAt>) -> Result<()> {
         self.options.broker.check_process()?;
         let index = self.find(&partition.into())?;
-        self.partitions[index].seek(start.into())?;
-        self.partitions[index].was_moved = true;
+        let assigned = &mut self.partitions[index];
+        #[cfg(feature = "cluster")]
+        if assigned.log.as_ref().is_some_and(|log| log.is_closed()) && assigned.is_replaced(&self.options.broker) {
+            assigned.forget_log();
+            assigned.open(&self.options, self.group.as_ref())?;
+        }
+        assigned.seek(start.into())?;
+        assigned.was_moved = true;
         Ok(())
     }
 

@@ -91,3 +91,14 @@ fn a_flush_finds_a_record_that_has_waited() -> Result<()> {
     assert!(others.begun.lock().iter().any(has_it));
     Ok(())
 }
+
+#[test]
+fn a_consumer_seeks_in_the_new_copy() -> Result<()> {
+    let (broker, orders, _) = orders()?;
+    let mut consumer = broker.consumer().assign([("orders", 0)]).build()?;
+    consumer.poll(Duration::ZERO)?;
+    orders.renew_copy(0, 7)?;
+    consumer.seek(("orders", 0), StartAt::Latest)?;
+    assert_eq!(consumer.position(("orders", 0))?, 7);
+    Ok(())
+}
