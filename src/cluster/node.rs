@@ -16,6 +16,7 @@ use crate::cluster::transport::{Lane, Transport};
 use crate::cluster::wire::{Command, Outcome, Wire};
 use crate::cluster::{BrokerDescription, ClusterDescription, ShardDescription};
 use crate::disk::Directory;
+use crate::error::unless;
 use crate::partition::Retention;
 use crate::receipt::Receipt;
 use crate::replication::{Change, Nobody, Waiting};
@@ -710,9 +711,10 @@ fn remove_shard(directory: &dyn Directory, broker: &Broker, number: u32) -> Resu
     // If the shard is here again, the copies belong to it.
     let is_gone = !directory.names()?.contains(&number.to_string());
     for name in broker.topics()?.iter().filter(|_| is_gone) {
-        let topic = broker.topic(name)?;
+        // Topics can be deleted meanwhile.
+        let Some(topic) = unless(ErrorKind::NotFound, broker.topic(name))? else { continue };
         let mut partitions = (0..topic.partition_count()).filter(|partition| shard_of(topic.id(), *partition) == number);
-        partitions.try_for_each(|partition| topic.renew_copy(partition, 0))?;
+        partitions.try_for_each(|partition| unless(ErrorKind::NotFound, topic.renew_copy(partition, 0)).map(drop))?;
     }
     // Last, because it says what is left to do.
     directory.remove_directory(&format!("{number}{OLD}"))

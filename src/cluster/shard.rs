@@ -512,8 +512,9 @@ impl Shard {
             match begin() {
                 // It has files, and all of their records are deleted meanwhile. So it begins anew.
                 Err(error) if error.kind() == ErrorKind::Conflict => {
-                    if let Some(name) = catalog.name(copy.0) {
-                        broker.topic(&name)?.renew_copy(copy.1, first)?;
+                    let topic = catalog.name(copy.0).map(|name| broker.topic(&name)).transpose()?;
+                    if let Some(topic) = topic.filter(|topic| topic.id() == copy.0) {
+                        topic.renew_copy(copy.1, first)?;
                     }
                     begin()?
                 }

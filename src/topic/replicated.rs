@@ -17,6 +17,8 @@ impl Topic {
     pub(crate) fn renew_copy(&self, partition: u32, offset: u64) -> Result<()> {
         let slot = self.slot(partition);
         let mut slot = slot.lock();
+        // The next topic of this name has its files in the same place. A deletion waits for this lock.
+        self.check()?;
         if let Some(old) = slot.take() {
             old.abandon();
         }

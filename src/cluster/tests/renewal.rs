@@ -1,7 +1,8 @@
 //! The copy of a partition is replaced while a program uses it.
 
 use crate::replication::{Change, Done, Replication};
-use crate::{Broker, Record, Result, StartAt, Topic, TopicOptions};
+use crate::support::TempDir;
+use crate::{Broker, ErrorKind, Record, Result, StartAt, Topic, TopicOptions};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::task::Waker;
@@ -100,5 +101,19 @@ fn a_consumer_seeks_in_the_new_copy() -> Result<()> {
     orders.renew_copy(0, 7)?;
     consumer.seek(("orders", 0), StartAt::Latest)?;
     assert_eq!(consumer.position(("orders", 0))?, 7);
+    Ok(())
+}
+
+#[test]
+fn the_next_topic_with_the_same_name_keeps_its_records() -> Result<()> {
+    // A real directory is found by its name.
+    let directory = TempDir::new();
+    let broker = Broker::open(&directory)?;
+    let old = broker.create_topic("orders", TopicOptions::new())?;
+    broker.delete_topic("orders")?;
+    broker.create_topic("orders", TopicOptions::new())?.partition(0)?.append([Record::new("42")]).wait()?;
+    assert_eq!(old.renew_copy(0, 0).unwrap_err().kind(), ErrorKind::NotFound);
+    broker.close()?;
+    assert_eq!(Broker::open(&directory)?.topic("orders")?.partition(0)?.log_end_offset(), 1);
     Ok(())
 }
