@@ -19,9 +19,16 @@ impl Topic {
         let mut slot = slot.lock();
         // The next topic of this name has its files in the same place. A deletion waits for this lock.
         self.check()?;
-        if let Some(old) = slot.take() {
-            old.abandon();
-        }
+        let old = slot.take().inspect(Partition::abandon_silently);
+        let result = self.renew_files(partition, offset);
+        // A waker may open the new copy.
+        drop(slot);
+        old.iter().for_each(Partition::wake_all);
+        result
+    }
+
+    #[cfg(feature = "cluster")]
+    fn renew_files(&self, partition: u32, offset: u64) -> Result<()> {
         let directory = &*self.inner.directory;
         finish_renewal(directory, partition)?;
         let [name, new, old] = names_of_copies(partition);

@@ -2,10 +2,11 @@
 
 use crate::replication::{Change, Done, Replication};
 use crate::support::TempDir;
-use crate::{Broker, ErrorKind, Record, Result, StartAt, Topic, TopicOptions};
+use crate::{Broker, Durability, ErrorKind, Record, Result, StartAt, Topic, TopicOptions};
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::task::Waker;
+use std::task::{Wake, Waker};
+use std::thread;
 use std::time::Duration;
 
 /// Stands for the other brokers. It notes changes, and never carries them out.
@@ -115,5 +116,22 @@ fn the_next_topic_with_the_same_name_keeps_its_records() -> Result<()> {
     assert_eq!(old.renew_copy(0, 0).unwrap_err().kind(), ErrorKind::NotFound);
     broker.close()?;
     assert_eq!(Broker::open(&directory)?.topic("orders")?.partition(0)?.log_end_offset(), 1);
+    Ok(())
+}
+
+#[test]
+fn a_waker_can_open_the_new_copy() -> Result<()> {
+    struct Opening(Topic, crossbeam_channel::Sender<u64>);
+    impl Wake for Opening {
+        fn wake(self: Arc<Self>) {
+            self.1.send(self.0.partition(0).unwrap().log_end_offset()).unwrap();
+        }
+    }
+    let (broker, orders, _) = orders()?;
+    let (sender, ends) = crossbeam_channel::unbounded();
+    let waker = Waker::from(Arc::new(Opening(orders.clone(), sender)));
+    assert!(!orders.partition(0)?.poll_readable(0, Durability::Written, &waker)?);
+    thread::spawn(move || broker.topic("orders")?.renew_copy(0, 7));
+    assert_eq!(ends.recv_timeout(Duration::from_secs(10)), Ok(7));
     Ok(())
 }
