@@ -24,7 +24,7 @@ use crate::{Error, ErrorKind, Result};
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
@@ -334,7 +334,15 @@ impl Machine {
 
     /// Makes [`Machine::stop`] wait until the result is dropped. Fails if that was called before.
     pub(crate) fn begin_writing(&self) -> Result<RwLockReadGuard<'_, bool>> {
-        let is_stopped = self.is_stopped.read();
+        self.unless_stopped(self.is_stopped.read())
+    }
+
+    /// Like [`Machine::begin_writing`], but all other writes wait as well. Copies of partitions can be replaced then.
+    pub(crate) fn begin_writing_alone(&self) -> Result<RwLockWriteGuard<'_, bool>> {
+        self.unless_stopped(self.is_stopped.write())
+    }
+
+    fn unless_stopped<G: std::ops::Deref<Target = bool>>(&self, is_stopped: G) -> Result<G> {
         if *is_stopped {
             bail!(Closed, "the copy of shard {} was deleted", self.shard);
         }

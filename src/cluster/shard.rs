@@ -501,7 +501,7 @@ impl Shard {
 
     fn store_copy(&self, copy: (u128, u32), from: u64, copied: CopiedRecords) -> Result<()> {
         let (catalog, broker) = (&self.catalog, self.broker.upgrade()?);
-        let _writing = self.machine.begin_writing()?;
+        let _writing = self.machine.begin_writing_alone()?;
         let begin = from.max(copied.log_start);
         let log_end = catalog.with_copy(&broker, copy, |log| Ok(log.log_end_offset()))?;
         if let Some(log_end) = log_end.filter(|log_end| *log_end < begin) {
