@@ -360,7 +360,9 @@ impl Producer {
         match open.push(record, share) {
             Ok(receipt) => Ok(receipt),
             #[cfg(feature = "cluster")]
-            Err(_) if open.log.is_replicated() && open.state.lock().is_over => self.send_again(topic, partition, record),
+            Err(error) if error.kind() == crate::ErrorKind::Closed && open.log.is_replicated() && open.state.lock().is_over => {
+                self.send_again(topic, partition, record)
+            }
             // A partition does not know whether it was closed or its topic was deleted.
             Err(error) => Err(topic.check().err().unwrap_or(error)),
         }
