@@ -499,7 +499,11 @@ impl Shard {
         Ok(())
     }
 
-    fn store_copy(&self, copy: (u128, u32), from: u64, copied: CopiedRecords) -> Result<()> {
+    pub(super) fn store_copy(&self, copy: (u128, u32), from: u64, copied: CopiedRecords) -> Result<()> {
+        if copied.batches.is_empty() && copied.log_start < from {
+            // This copy must not begin at `from`, which may be inside a batch.
+            bail!(Unavailable, "the other broker has deleted its copy");
+        }
         let (catalog, broker) = (&self.catalog, self.broker.upgrade()?);
         let _writing = self.machine.begin_writing_alone()?;
         let begin = from.max(copied.log_start);

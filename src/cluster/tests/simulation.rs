@@ -7,7 +7,7 @@ use crate::cluster::calls::ANSWER;
 use crate::cluster::catalog::{CATALOG, shards};
 use crate::cluster::machine::Session;
 use crate::cluster::node::{Node, NodeOptions};
-use crate::cluster::question::Question;
+use crate::cluster::question::{CopiedRecords, Question};
 use crate::cluster::raft::{Member, Runtime, Types, nap};
 use crate::cluster::shard::{JournalSizes, Shard};
 use crate::cluster::tests::history::{Event, violations};
@@ -940,6 +940,18 @@ fn a_deletion_that_has_failed_is_finished_later() {
         until("the deletion is finished", || !is_half_done()).await;
         let log = world.servers.lock()[&source].broker.topic("orders").unwrap().partition_here(0).unwrap();
         assert_eq!(log.log_end_offset(), 0);
+    });
+}
+
+#[test]
+fn the_answer_of_a_deleted_copy_changes_nothing() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let result = world.node(1).shard(2).unwrap().store_copy((ORDERS, 0), 5, CopiedRecords::default());
+        // A copy that began at offset 5 could not take this batch.
+        world.append_to_all("orders", 10).await;
+        world.assert_works().await;
+        assert_eq!(result.unwrap_err().kind(), ErrorKind::Unavailable);
     });
 }
 
