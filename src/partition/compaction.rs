@@ -426,8 +426,9 @@ impl Inner {
         self.directory.sync().map_err(|error| self.fail(error))?;
         // Locked first, so that no reader puts the new file into the old slot.
         let mut segments = self.segments.lock();
-        // If the partition was reopened meanwhile, the file is gone.
-        self.directory.rename(COMPACTED, &new.name().to_string())?;
+        // If the partition was reopened meanwhile, the file is gone. After `Io`, the file may have either name.
+        let failed = |error: Error| if error.kind() == ErrorKind::Io { self.fail(error) } else { error };
+        self.directory.rename(COMPACTED, &new.name().to_string()).map_err(failed)?;
         let replaced = bases.iter().filter_map(|base_offset| segments.remove(base_offset)).collect::<Vec<_>>();
         segments.insert(offsets.start, Slot::new(new.name(), Weak::new()));
         drop(segments);

@@ -2,7 +2,7 @@
 //! right value of each key. Compactions are cut off at each change of the disk.
 
 use crate::support::{repeat, size};
-use annals::disk::SimDisk;
+use annals::disk::{Fault, Operation, SimDisk};
 use annals::{Clock, Compaction, ErrorKind, Maintenance, Partition, Reader, Record, RecordRef, Result, Timestamp};
 use fastrand::Rng;
 use std::collections::BTreeMap;
@@ -281,4 +281,22 @@ fn a_full_disk_can_be_compacted() {
     assert!(disk.used_bytes() < before / 2, "{} of {before} bytes are left", disk.used_bytes());
     // Now there is space for the first one as well.
     log.maintain().unwrap();
+}
+
+/// The rename may have been done, and only `reopen` finds out.
+#[test]
+fn no_compaction_follows_on_a_failed_rename() -> Result<()> {
+    let (disk, mut model, random) = (SimDisk::new(1), Model::default(), &mut Rng::with_seed(1));
+    let clock = crate::clock();
+    let plain = Partition::options().segment_bytes_max(4096).clock(clock.clone()).maintenance(Maintenance::Manual);
+    let log = plain.open_in(disk.root())?;
+    (0..100).try_for_each(|_| model.append(&log, random))?;
+    log.close()?;
+    let log = open(&disk, &clock)?;
+    disk.inject(Fault::new(Operation::Rename));
+    assert!(log.maintain().unwrap_err().to_string().contains("compacted"));
+    assert_eq!(log.maintain().unwrap_err().kind(), ErrorKind::Poisoned);
+    log.reopen()?;
+    model.check(&log);
+    Ok(())
 }
