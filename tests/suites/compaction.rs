@@ -300,3 +300,17 @@ fn no_compaction_follows_on_a_failed_rename() -> Result<()> {
     model.check(&log);
     Ok(())
 }
+
+#[test]
+fn a_file_that_is_only_partly_replaced_stays() -> Result<()> {
+    let clock = crate::clock();
+    let (disk, _) = compacted(&clock);
+    let names = disk.root().names()?;
+    let [a, b, c] = [0, 1, 2].map(|index| &names[index][..20]);
+    disk.root().rename(&names[0], &format!("{a}-{b}.log"))?;
+    disk.root().create(&format!("{:020}-{c}.log", 1))?;
+    let files = disk.files();
+    assert_eq!(open(&disk, &clock).unwrap_err().kind(), ErrorKind::Corrupt);
+    assert_eq!(disk.files(), files);
+    Ok(())
+}
