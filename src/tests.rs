@@ -355,3 +355,34 @@ fn a_reader_gets_no_record_of_a_later_topic_if_the_disk_fails() -> Result<()> {
     }
     Ok(())
 }
+
+/// A log with one durable record and two large ones that are only written, and a process that reads it.
+fn with_unsynced_records(disk: &SimDisk) -> Result<(Partition, Partition)> {
+    let options = Partition::options().maintenance(Maintenance::Manual).clock(Clock::manual(Timestamp::default()));
+    let log = options.clone().open_in(disk.root())?;
+    log.append([Record::new("a")]).wait()?;
+    (0..2).try_for_each(|_| log.append_with(Durability::Written, [Record::new(&[7; 9000])]).wait().map(drop))?;
+    Ok((log, options.open_with(disk.root(), None)?))
+}
+
+#[test]
+fn a_reader_hears_of_lost_records_if_the_first_reopen_fails() -> Result<()> {
+    let mut losses = 0;
+    for (seed, count) in (0..8).flat_map(|seed| (0..40).map(move |count| (seed, count))) {
+        let disk = SimDisk::new(seed);
+        let (log, beside) = with_unsynced_records(&disk)?;
+        let mut reader = beside.read(3).level(Durability::Written);
+        disk.inject(Fault::new(Operation::Sync));
+        log.flush().wait().unwrap_err();
+        disk.inject(Fault::new(Operation::Any).after(count));
+        let first = log.reopen();
+        disk.clear_faults();
+        first.or_else(|_| log.reopen())?;
+        if log.append([Record::new("new"); 5]).wait()?.offset() < 3 {
+            losses += 1;
+            assert_eq!(reader.next().unwrap().unwrap_err().kind(), ErrorKind::OutOfRange, "seed {seed}, operation {count}");
+        }
+    }
+    assert!(losses > 0);
+    Ok(())
+}

@@ -245,8 +245,8 @@ impl Partition {
         shared: &Arc<Shared>,
     ) -> Result<Self> {
         let state = StateFile::read(directory.clone())?;
-        let (compact_at, report) = Default::default();
-        let upkeep = Upkeep { state, damage: None, may_end_early: false, compact_at, report, is_abandoned: false };
+        let (damage, may_end_early, compact_at, report, is_abandoned, has_unstored_cut) = Default::default();
+        let upkeep = Upkeep { state, damage, may_end_early, compact_at, report, is_abandoned, has_unstored_cut };
         let clock = &shared.schedule.clock;
         let (now, time_of_day) = (clock.now(), clock.timestamp());
         let last = upkeep.state.synced.map(|synced| (synced.time, synced.time_of_day));
@@ -649,12 +649,15 @@ impl Partition {
         let mut upkeep = inner.turn();
         inner.check_open()?;
         let old_end = inner.end.get();
-        let locks = inner.restart(&mut upkeep, |state| StateFile::read(inner.directory.clone()).map(|read| *state = read))?;
-        if inner.end.get() < old_end {
+        let locks = inner.restart(&mut upkeep, |state| StateFile::read(inner.directory.clone()).map(|read| *state = read));
+        upkeep.has_unstored_cut |= inner.end.get() < old_end;
+        let locks = locks?;
+        if upkeep.has_unstored_cut {
             // Processes that read may have seen what is lost. What is left may not be on the disk yet.
             let durable = inner.durable.get();
             let note = |state: &mut State| (state.truncations, state.last_cut) = (state.truncations + 1, durable);
             inner.commit_state(&mut upkeep, note)?;
+            upkeep.has_unstored_cut = false;
         }
         *inner.stopped.lock() = None;
         inner.is_stopped.store(false, Ordering::Release);

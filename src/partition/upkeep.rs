@@ -35,6 +35,8 @@ pub(super) struct Upkeep {
     pub(super) report: RecoveryReport,
     /// The files are being removed, or another handle is about to open them.
     pub(super) is_abandoned: bool,
+    /// A failed sync has shortened the log, and the file `state` does not say so yet.
+    pub(super) has_unstored_cut: bool,
 }
 
 /// Batches that a sync brings to the disk.
