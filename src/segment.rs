@@ -869,7 +869,7 @@ impl Frames {
         let end = segment.end();
         loop {
             let position = self.position;
-            if position >= end || self.next(segment, end)?.is_none() || self.batch().base_offset() >= offsets.end {
+            if position >= end || self.next(segment, end)?.is_none() || self.batch().base_offset() > offsets.start {
                 self.position = position;
                 return self.records_behind_damage(segment, offsets, id);
             }

@@ -386,3 +386,23 @@ fn a_reader_hears_of_lost_records_if_the_first_reopen_fails() -> Result<()> {
     assert!(losses > 0);
     Ok(())
 }
+
+#[test]
+fn a_reader_skips_nothing_with_an_index_of_lost_records() -> Result<()> {
+    // With one of these lengths, the last batch begins where a lost one did.
+    for len in (8950..9000).step_by(4) {
+        let disk = SimDisk::new(1);
+        let (log, beside) = with_unsynced_records(&disk)?;
+        (0..5).try_for_each(|_| log.append_with(Durability::Written, [Record::new("b")]).wait().map(drop))?;
+        assert_eq!(beside.log_end_offset(), 8);
+        disk.inject(Fault::new(Operation::Sync));
+        log.close().unwrap_err();
+        // The disk only loses them by chance.
+        disk.root().open("tail-1")?.truncate(1000)?;
+        let log = Partition::options().maintenance(Maintenance::Manual).open_in(disk.root())?;
+        assert_eq!(log.append([Record::new("c"), Record::new(&vec![7; len])]).wait()?.offset(), 1);
+        log.append([Record::new("d")]).wait()?;
+        assert_eq!(beside.read(2).next().unwrap()?.first().unwrap().offset(), 2, "with {len} bytes");
+    }
+    Ok(())
+}
