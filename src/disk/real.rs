@@ -251,15 +251,31 @@ fn user(id: u32) -> String {
     name.map_or_else(|| format!("user {id}"), |name| format!("{name} (user {id})"))
 }
 
+/// The names in a directory. A file that is renamed between two system calls can be missed, so one call reads up to 20,000 names.
+#[cfg(target_os = "linux")]
+fn list(directory: OwnedFd) -> rustix::io::Result<Vec<String>> {
+    let (mut buffer, mut names) = (Vec::with_capacity(1 << 20), Vec::new());
+    let mut entries = rustix::fs::RawDir::new(directory, buffer.spare_capacity_mut());
+    while let Some(name) =
+        retry(|| entries.next().map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).transpose())?
+    {
+        names.push(name);
+    }
+    Ok(names)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn list(directory: OwnedFd) -> rustix::io::Result<Vec<String>> {
+    Dir::new(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+}
+
 impl Directory for RealDirectory {
     fn path(&self) -> &Path {
         &self.path
     }
 
     fn names(&self) -> Result<Vec<String>> {
-        let list = |entries: Dir| entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect();
-        let names = open_directory(&self.top, &self.relative).and_then(Dir::new).and_then(list);
-        let mut names: Vec<String> = names.map_err(|error| failed(&self.path, error))?;
+        let mut names = open_directory(&self.top, &self.relative).and_then(list).map_err(|error| failed(&self.path, error))?;
         names.retain(|name| ![".", "..", LOCK_NAME].contains(&&**name));
         Ok(names)
     }
