@@ -308,3 +308,31 @@ fn a_table_notices_that_a_truncation_has_moved_the_start_back() -> Result<()> {
     assert_eq!(table.len(), 3);
     Ok(())
 }
+
+#[test]
+fn a_truncation_leaves_no_thread_waiting_for_a_sync() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let log = Partition::options().maintenance(Maintenance::Manual).open_in(disk.root())?;
+    log.append([Record::new("a")]).wait()?;
+    let first = Mutex::new(Some(log.append([Record::new("b")])));
+    let (same_log, threads, (sender, results)) = (log.clone(), Mutex::new(Vec::new()), mpsc::channel());
+    disk.on_sync(move || {
+        let pause = || thread::sleep(Duration::from_millis(50));
+        if let Some(first) = first.lock().unwrap().take() {
+            // This sync has the first record, but not the second one.
+            for receipt in [first, same_log.append([Record::new("c")])] {
+                let sender = sender.clone();
+                threads.lock().unwrap().push(thread::spawn(move || sender.send(receipt.wait())));
+                pause();
+            }
+        } else {
+            // A thread can wake for no reason.
+            threads.lock().unwrap()[0].thread().unpark();
+            pause();
+        }
+    });
+    log.truncate(1)?;
+    disk.on_sync(|| {});
+    (0..2).for_each(|_| drop(results.recv_timeout(Duration::from_secs(10)).unwrap()));
+    Ok(())
+}

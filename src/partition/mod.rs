@@ -885,6 +885,8 @@ impl Inner {
         if self.end.get() < old_end {
             // Also after an error: the next call would not know the old end.
             writer.truncations = cuts.add(self.end.get());
+            // A thread may have left with its records durable. Now its entry would be chosen for the next sync.
+            self.sleepers.lock().drain(..).for_each(|(_, thread)| thread.unpark());
         }
         recovered.map_err(|error| self.fail(error))?;
         Ok((cuts, writer))
