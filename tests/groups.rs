@@ -1127,3 +1127,20 @@ fn a_position_that_cannot_be_committed_wakes_nobody() {
     world.pass(SECOND);
     assert!(!flag.0.load(Ordering::Relaxed));
 }
+
+#[test]
+fn an_assigned_consumer_stores_its_start_before_it_reads() {
+    for is_reset in [false, true] {
+        let world = World::new();
+        let log = world.topic("t", 1).partition(0).unwrap();
+        log.append_with(Durability::Written, [Record::new("x"); 5]).wait().unwrap();
+        if is_reset {
+            world.broker.reset_group_offsets("g", [(("t", 0), 0)]).unwrap();
+            log.delete_records(4).unwrap();
+        }
+        let options = world.broker.consumer().group("g").assign([("t", 0)]).auto_commit_every(SECOND);
+        let mut consumer = options.start_at(StartAt::Latest).reset_below_start(Reset::Latest).build().unwrap();
+        assert!(consumer.poll(NOW).unwrap().is_empty());
+        assert_eq!(World::on(world.disk.after_power_cut(), world.clock.clone()).committed("t", 0), Some(5), "{is_reset}");
+    }
+}

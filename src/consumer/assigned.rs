@@ -169,7 +169,7 @@ impl Assigned {
                         Reset::Error => return Err(error.at(&self.partition)),
                     };
                     self.seek(start)?;
-                    if reset == Reset::Latest && self.owner.is_some() {
+                    if reset == Reset::Latest && options.commits_start() {
                         // A later member must not begin at a later end. The consumer commits this place before it reads on.
                         self.committed = None;
                         self.signal.clone().wake();

@@ -215,7 +215,7 @@ impl Consumer {
             let (count_max, bytes_max_now) = (share.0.min(count_left), share.1.min(bytes_left).min(bytes_max));
             let assigned = &mut self.partitions[index];
             let opened = assigned.open(&self.options, self.group.as_ref());
-            if assigned.owner.is_some() && assigned.committed.is_none() {
+            if assigned.committed.is_none() && self.options.commits_start() {
                 // It could not be opened before, or it was reset.
                 self.commit_start();
             }
@@ -237,7 +237,7 @@ impl Consumer {
                     return Err(if is_deleted { Error::new(ErrorKind::NotFound, error.to_string()) } else { error });
                 }
                 // It was reset, and there may be no next poll.
-                Ok(None) if assigned.owner.is_some() && assigned.committed.is_none() => self.commit_start(),
+                Ok(None) if assigned.committed.is_none() && self.options.commits_start() => self.commit_start(),
                 Ok(None) => {}
                 // Only the first record of a partition may exceed its limit, and only the first one of the poll that of the poll.
                 Ok(Some(len)) if len > bytes_max && bytes_max < partition_bytes_max => {}
@@ -597,6 +597,9 @@ impl Consumer {
         }
         // Also if there is nothing new to commit.
         group.offsets.renew(&group.name);
+        if self.partitions.iter().any(|assigned| assigned.log.is_some() && assigned.committed.is_none()) {
+            self.commit_start();
+        }
         // It is in the log already when this returns.
         self.commit_where(Assigned::is_behind).map(drop)
     }

@@ -566,6 +566,11 @@ impl ConsumerOptions {
         Ok(consumer)
     }
 
+    /// Whether the consumer commits by itself where it begins.
+    pub(super) fn commits_start(&self) -> bool {
+        self.subscription.is_some() || self.auto_commit_every.is_some()
+    }
+
     fn check(&self) -> Result<()> {
         let Self { poll_records_max, poll_bytes_max, partition_bytes_max, auto_commit_every, .. } = *self;
         let problem = match (&self.subscription, &self.group, self.member_option) {
