@@ -1144,3 +1144,21 @@ fn an_assigned_consumer_stores_its_start_before_it_reads() {
         assert_eq!(World::on(world.disk.after_power_cut(), world.clock.clone()).committed("t", 0), Some(5), "{is_reset}");
     }
 }
+
+#[test]
+fn a_group_keeps_its_start_if_the_records_before_it_are_lost() {
+    for seed in 0..24 {
+        let world = World::on(SimDisk::new(seed), Clock::manual(Timestamp::from_millis(0)));
+        let log = world.topic("t", 1).partition(0).unwrap();
+        log.append([Record::new("old")]).wait().unwrap();
+        log.append_with(Durability::Written, [Record::new(&[7; 9000])]).wait().unwrap();
+        let member = world.member("t").start_at(StartAt::Latest);
+        world.disk.inject(Fault::new(Operation::Sync).after(seed % 8));
+        let _ = member.clone().build().unwrap().poll(NOW);
+        world.disk.clear_faults();
+        log.reopen().unwrap();
+        log.append([Record::new("new")]).wait().unwrap();
+        let records = member.build().unwrap().poll(NOW).unwrap();
+        assert!(records.iter().map(|record| record.value()).eq([b"new"]), "seed {seed}");
+    }
+}

@@ -62,6 +62,12 @@ impl Assigned {
         (self.log.as_ref()?.log_start_offset()..=self.position).contains(&offset).then_some(offset)
     }
 
+    /// The durable end of the log, if the start is not committed yet and lies behind it.
+    pub(super) fn durable_start(&self) -> Option<(TopicPartition, u64)> {
+        let log = self.log.as_ref().filter(|log| self.committed.is_none() && !log.is_replicated() && !self.is_cut())?;
+        Some((self.partition.clone(), log.durable_offset())).filter(|(_, durable)| *durable < self.position)
+    }
+
     /// Whether the log was truncated before the position, or deleted.
     pub(super) fn is_cut(&self) -> bool {
         self.log.as_ref().is_some_and(|log| !log.is_replicated() && (self.position > log.log_end_offset() || log.is_closed()))
