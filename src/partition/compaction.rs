@@ -64,8 +64,9 @@ pub enum Compaction {
     /// A record without a value, a tombstone, deletes its key. It stays for at least this time, so that readers see it. A reader that begins
     /// at the start of the log ends with the last value of each key. If it is so slow that it would miss a tombstone, it gets
     /// [`OutOfRange`](crate::ErrorKind::OutOfRange) and has to begin again. Consumers do that by themselves: see
-    /// [`reset_below_start`](crate::ConsumerOptions::reset_below_start). A consumer that was closed for longer than this time, and goes on at
-    /// its committed offset, can miss tombstones. A reader in another process knows less, and may have to begin again although it has missed none.
+    /// [`reset_below_start`](crate::ConsumerOptions::reset_below_start). The check begins anew after a seek, a rebalance or a restart. A
+    /// consumer that is behind by more than this time can miss tombstones then. A reader in another process knows less, and may have to
+    /// begin again although it has missed none.
     ///
     /// The file to which records are appended is not compacted. So a small topic needs a small `segment_bytes_max` or `segment_age_max`. A new
     /// file is written before the old ones are removed, which takes space for a moment. Small files are put
