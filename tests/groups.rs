@@ -1162,3 +1162,15 @@ fn a_group_keeps_its_start_if_the_records_before_it_are_lost() {
         assert!(records.iter().map(|record| record.value()).eq([b"new"]), "seed {seed}");
     }
 }
+
+#[test]
+fn an_assigned_consumer_commits_again_what_has_expired() {
+    let world = World::new();
+    append(&world.topic("t", 1), 0, 5);
+    let mut consumer = world.broker.consumer().group("g").assign([("t", 0)]).auto_commit_every(NOW).build().unwrap();
+    assert_eq!([(); 2].map(|()| consumer.poll(NOW).unwrap().len()), [5, 0]);
+    [SECOND, 8 * DAY].into_iter().for_each(|time| world.pass(time));
+    assert_eq!(world.committed("t", 0), None);
+    consumer.close().unwrap();
+    assert_eq!(world.committed("t", 0), Some(5));
+}

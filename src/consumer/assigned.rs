@@ -32,8 +32,8 @@ pub(super) struct Assigned {
     pub(super) position: u64,
     /// The position that the group knows.
     pub(super) committed: Option<u64>,
-    /// The program has moved the position since the last automatic commit. It may also have committed by hand, so `committed` may be old.
-    pub(super) was_moved: bool,
+    /// `committed` may be old: the commit has expired, or the program has moved the position and may have committed by hand.
+    pub(super) must_commit: bool,
     /// Reads `log`, and goes on behind `rest`.
     pub(super) reader: Option<Reader>,
     /// What was read and did not fit into a poll.
@@ -53,7 +53,7 @@ impl Assigned {
 
     /// Whether the position may be another one than the group knows.
     pub(super) fn is_behind(&self) -> bool {
-        self.log.is_some() && (self.was_moved || self.committed != Some(self.position))
+        self.log.is_some() && (self.must_commit || self.committed != Some(self.position))
     }
 
     /// What the group has committed, unless it lies before the log or behind the position.

@@ -417,7 +417,7 @@ impl Consumer {
             assigned.open(&self.options, self.group.as_ref())?;
         }
         assigned.seek(start.into())?;
-        assigned.was_moved = true;
+        assigned.must_commit = true;
         Ok(())
     }
 
@@ -593,6 +593,12 @@ impl Consumer {
     fn commit_automatically(&mut self) -> Result<()> {
         let Some((interval, group)) = self.options.auto_commit_every.zip(self.group.as_ref()) else { return Ok(()) };
         self.next_auto_commit = group.timer.clock.now().saturating_add(interval);
+        for assigned in self.partitions.iter_mut().filter(|assigned| assigned.owner.is_none()) {
+            // Without members, the offsets can expire while the consumer waits.
+            let needs_commit = assigned.position > 0 || self.options.start_at != StartAt::Earliest;
+            assigned.must_commit |=
+                needs_commit && group.offsets.committed(&group.name, &assigned.partition, assigned.topic_id).is_none();
+        }
         #[cfg(feature = "cluster")]
         if self.options.broker.is_replicated() {
             return self.commit_on_all();
@@ -626,7 +632,7 @@ impl Consumer {
         // Also if it cannot be stored now: it counts, and the next commit stores it.
         for index in wanted {
             let assigned = &mut self.partitions[index];
-            (assigned.committed, assigned.was_moved) = (Some(assigned.position), false);
+            (assigned.committed, assigned.must_commit) = (Some(assigned.position), false);
         }
         self.options.broker.store_commits(keys)
     }
