@@ -218,9 +218,10 @@ impl Sleeper {
 
     /// From now on the member has to poll in time. Returns whom to wake.
     pub(super) fn stop_waiting(&self) -> Option<Waker> {
-        let waker = self.waker.lock().take()?;
-        self.with_member(Members::work);
-        Some(waker)
+        self.waker.lock().as_ref()?;
+        let take = || self.waker.lock().take();
+        // Under the lock of the group. Otherwise the member could begin to wait in between, and become late in its sleep.
+        self.with_member(|members, id, now| take().inspect(|_| members.work(id, now))).unwrap_or_else(take)
     }
 }
 
