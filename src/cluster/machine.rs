@@ -15,7 +15,7 @@ use crate::cluster::outbox::Outbox;
 use crate::cluster::promises::PromiseFile;
 use crate::cluster::raft::{Entry, LeaderId, LogId, Snapshot, SnapshotMeta, StoredMembers, Types, on_disk};
 use crate::cluster::wire::{Command, Outcome, Reader, Wire, Writer, structs};
-use crate::group::offsets::{begin_new, key_of};
+use crate::group::offsets::{begin_new, key_of, topic_id_of};
 use crate::group::{Groups, MemberDescription};
 use crate::partition::{Partition, TopicOptions};
 use crate::record::{BatchRef, FRAME_LEN, place};
@@ -230,13 +230,13 @@ impl Table {
                 self.assign_all();
             }
             Change::Commit { entries } => {
-                for (key, _) in entries {
+                for entry in entries {
                     let invalid = |error: Error| Error::new(ErrorKind::InvalidInput, error.to_string());
-                    let (group, partition) = key_of(key).map_err(invalid)?;
+                    let (group, partition) = key_of(&entry.0).map_err(invalid)?;
+                    if topic_id_of(entry).map_err(invalid)?.is_some_and(|id| !self.topics.contains_key(&id)) {
+                        bail!(NotFound, "{partition} is gone: its topic was deleted");
+                    }
                     if !self.groups.get(&group).is_none_or(|group| group.lets_commit(node, &partition)) {
-                        if self.find(&partition.topic).is_none() {
-                            bail!(NotFound, "{partition} is gone: its topic was deleted");
-                        }
                         bail!(Fenced, "{partition} belongs to a member of group {group} on another broker");
                     }
                     self.idle.remove(&group);

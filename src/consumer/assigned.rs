@@ -1,6 +1,7 @@
 //! One partition that a consumer reads, and how the consumer sleeps until one of them has something new.
 
 use super::options::{ConsumerOptions, Reset, StartAt};
+use crate::broker::Broker;
 use crate::group::Group;
 use crate::group::members::{MemberId, Members, Owner};
 use crate::partition::{Partition, Reader};
@@ -71,6 +72,21 @@ impl Assigned {
     /// Whether the log was truncated before the position, or deleted.
     pub(super) fn is_cut(&self) -> bool {
         self.log.as_ref().is_some_and(|log| !log.is_replicated() && (self.position > log.log_end_offset() || log.is_closed()))
+    }
+
+    /// Whether a log that was closed is only an old copy: its cluster still has the topic.
+    pub(super) fn is_replaced(&self, broker: &Broker) -> bool {
+        let is_replicated = self.log.as_ref().is_some_and(Partition::is_replicated);
+        is_replicated && broker.find_topic(&self.partition.topic).is_ok_and(|topic| topic.id() == self.topic_id)
+    }
+
+    /// Whether the log was closed for good, for example because its topic was deleted.
+    pub(super) fn is_gone(&self, broker: &Broker) -> bool {
+        self.log.as_ref().is_some_and(Partition::is_closed) && !self.is_replaced(broker)
+    }
+
+    pub(super) fn can_commit(&self, broker: &Broker) -> bool {
+        self.log.is_some() && !self.is_cut() && !self.is_gone(broker)
     }
 
     /// Whether the group knows that the topic was deleted. The member loses the partition with its next poll, and gets no error.

@@ -159,7 +159,8 @@ impl Consumer {
             if let Some(found) = self.look().transpose() {
                 return Some(found);
             }
-            if self.alarm < self.next_auto_commit && self.partitions.iter().any(|one| one.is_behind() && !one.is_cut()) {
+            let is_due = |assigned: &Assigned| assigned.is_behind() && assigned.can_commit(&self.options.broker);
+            if self.alarm < self.next_auto_commit && self.partitions.iter().any(is_due) {
                 // An automatic commit that falls due must not wait for the next record.
                 self.alarm = self.next_auto_commit;
                 let timer = self.options.broker.timer();
@@ -553,7 +554,7 @@ impl Consumer {
             let (Some(log), Some(reader)) = (&assigned.log, &assigned.reader) else {
                 bail!(Unavailable, "{partition} is not open yet, and nothing of it can be committed");
             };
-            if assigned.owner.is_none() && !log.is_replicated() && log.is_closed() {
+            if assigned.owner.is_none() && assigned.is_gone(&self.options.broker) {
                 bail!(NotFound, "{partition} is gone: its topic was deleted");
             }
             // A copy may end before what the group has read of another one.
@@ -616,7 +617,7 @@ impl Consumer {
     fn commit_where(&mut self, is_wanted: impl Fn(&Assigned) -> bool) -> Result<Receipt<()>> {
         self.options.broker.check()?;
         // If a log was truncated or deleted, the next poll says so. The others are committed all the same.
-        let is_wanted = |assigned: &Assigned| is_wanted(assigned) && assigned.log.is_some() && !assigned.is_cut();
+        let is_wanted = |assigned: &Assigned| is_wanted(assigned) && assigned.can_commit(&self.options.broker);
         let mut wanted: Vec<_> = (0..self.partitions.len()).filter(|index| is_wanted(&self.partitions[*index])).collect();
         if wanted.is_empty() {
             return Ok(Receipt::done(Ok(())));

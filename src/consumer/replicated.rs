@@ -1,8 +1,6 @@
 //! Consumers in a cluster: a copy can be replaced, and the other brokers say later whether they have a commit.
 
 use super::*;
-use crate::broker::Broker;
-use crate::partition::Partition;
 
 impl Consumer {
     /// Commits automatically. Also returns the error of an earlier commit.
@@ -52,12 +50,6 @@ impl Assigned {
         let (log_start, start) = (self.log.as_ref()?.log_start_offset(), self.committed?);
         let known = group.offsets.committed(&group.name, &self.partition, self.topic_id);
         known.is_none_or(|known| known.offset < log_start.min(start)).then(|| (self.partition.clone(), start))
-    }
-
-    /// Whether the log was closed, but neither the topic nor the broker is gone.
-    pub(super) fn is_replaced(&self, broker: &Broker) -> bool {
-        let is_replicated = self.log.as_ref().is_some_and(Partition::is_replicated);
-        is_replicated && broker.find_topic(&self.partition.topic).is_ok_and(|topic| topic.id() == self.topic_id)
     }
 
     /// Opens the partition again, and goes on where it was.

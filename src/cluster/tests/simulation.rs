@@ -1,6 +1,8 @@
 //! Three or five brokers and some clients, with power cuts, kills, pauses, failed syncs, full disks, new disks, and brokers that are removed.
 //! Links are cut in one direction or both, and frames are lost, late, doubled and out of order. Copies move meanwhile.
 
+mod groups;
+
 use crate::broker::{Broker, BrokerOptions};
 use crate::clock::{Clock, Timestamp};
 use crate::cluster::calls::ANSWER;
@@ -72,6 +74,8 @@ struct NetState {
     copy_delay: u64,
     /// The same for answers that only say yes, for example to a copy that asks to leave.
     yes_delay: u64,
+    /// The commands of this broker are lost. It still hears what the others do.
+    held_back: Option<u32>,
 }
 
 struct NetTransport(Net, String);
@@ -93,6 +97,9 @@ impl Transport for NetTransport {
         let is_yes = matches!(frame[..], [ANSWER, _, _, _, _, _, _, _, _, 1]);
         let (bad_percent, more_delay) = {
             let mut state = self.0.0.lock();
+            if lane == Lane::Records && state.held_back.is_some_and(|number| number.to_string() == self.1) {
+                return;
+            }
             if lane == Lane::Copies {
                 state.copies.insert(to.to_owned(), self.1.clone());
             }
@@ -626,6 +633,10 @@ impl World {
 
     fn node(&self, number: u32) -> Arc<Node> {
         self.servers.lock()[&number].node.clone()
+    }
+
+    fn broker(&self, number: u32) -> Broker {
+        self.servers.lock()[&number].broker.clone()
     }
 
     /// Lets broker 1 append a batch with `count` records to each partition.

@@ -121,6 +121,11 @@ pub(crate) fn key_of(entry: &[u8]) -> Result<(Arc<str>, TopicPartition)> {
     Ok((group, partition.ok_or_else(|| error!(Corrupt, "the record is not about a partition"))?))
 }
 
+/// The id of the topic that a commit was made for. `None`: the entry deletes a commit.
+pub(crate) fn topic_id_of((key, value): &Entry) -> Result<Option<u128>> {
+    Ok(decode(key, value.as_deref())?.1.map(|committed| committed.topic_id))
+}
+
 /// Commits with which the groups that have read a topic begin at the first record of new partitions.
 pub(crate) fn begin_new(
     committed: &BTreeMap<Vec<u8>, Vec<u8>>,

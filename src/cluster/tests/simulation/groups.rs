@@ -1,0 +1,42 @@
+//! Broker 2 hears what the others do in a group, while its own commands arrive late. Broker 1 leads the catalog.
+
+use super::*;
+use crate::Consumer;
+
+impl World {
+    fn hold_back(&self, is_held_back: bool) {
+        self.net.0.lock().held_back = is_held_back.then_some(2);
+    }
+
+    fn assigned(&self, broker: u32) -> Consumer {
+        self.broker(broker).consumer().group("workers").assign([("orders", 0)]).build().unwrap()
+    }
+
+    /// What brokers 1 and 2 know of the commit for partition 0.
+    fn committed(&self) -> [Option<u64>; 2] {
+        [1, 2].map(|broker| self.assigned(broker).committed(("orders", 0)).unwrap().map(|committed| committed.offset))
+    }
+
+    async fn renew_orders(&self) {
+        self.node(1).change(delete("orders", ORDERS)).await.unwrap();
+        self.node(1).change(create("orders", 8)).await.unwrap();
+    }
+}
+
+#[test]
+fn a_commit_for_a_deleted_topic_changes_nothing() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let old = world.assigned(2);
+        world.hold_back(true);
+        let late = old.commit();
+        world.renew_orders().await;
+        world.broker(1).topic("orders").unwrap().partition(0).unwrap().append([Record::new("42"); 5]).await.unwrap();
+        world.assigned(1).commit_offsets([(("orders", 0), 5)]).await.unwrap();
+        world.hold_back(false);
+        assert_eq!(late.await.unwrap_err().kind(), ErrorKind::NotFound);
+        let next = old.commit();
+        assert_eq!(world.committed(), [Some(5); 2]);
+        assert_eq!(next.await.unwrap_err().kind(), ErrorKind::NotFound);
+    });
+}
