@@ -8,7 +8,7 @@ mod replicated;
 pub use options::{ConsumerOptions, Rebalance, Reset, StartAt};
 
 use crate::group::members::{Assignment, Members, Owner, lost_while_late, member_id};
-use crate::group::offsets::{Committed, Key, METADATA_LEN_MAX};
+use crate::group::offsets::{Committed, METADATA_LEN_MAX};
 use crate::group::{CommittedOffset, Group};
 use crate::receipt::{Appended, Receipt};
 use crate::record::{RecordRef, Records, TopicPartition};
@@ -74,6 +74,9 @@ pub struct Consumer {
     /// The same for commits of where the group begins.
     #[cfg(feature = "cluster")]
     start_commits: Vec<Receipt<()>>,
+    /// The last commit of any kind, and those that were not done when it was sent.
+    #[cfg(feature = "cluster")]
+    sent_commits: parking_lot::Mutex<VecDeque<Receipt<()>>>,
     /// The timer wakes this consumer at this time, or has done so.
     alarm: Duration,
 }
@@ -540,12 +543,11 @@ impl Consumer {
         offsets: impl IntoIterator<Item = (P, O)>,
     ) -> Receipt<()> {
         let offsets = offsets.into_iter().map(|(partition, offset)| (partition.into(), offset.into()));
-        let keys = self.note_commits(offsets.collect());
-        keys.and_then(|keys| self.options.broker.store_commits(keys)).unwrap_or_else(|error| Receipt::done(Err(error)))
+        self.begin_commit(offsets.collect()).and_then(|stored| stored).unwrap_or_else(|error| Receipt::done(Err(error)))
     }
 
-    /// Lets the group know what is committed.
-    fn note_commits(&self, offsets: Vec<(TopicPartition, CommittedOffset)>) -> Result<Vec<Key>> {
+    /// Commits offsets, or fails if that is not allowed. After the inner error, the commit counts but is not stored.
+    fn begin_commit(&self, offsets: Vec<(TopicPartition, CommittedOffset)>) -> Result<Result<Receipt<()>>> {
         self.options.broker.check()?;
         let group = self.group()?;
         let (mut owners, mut commits) = (Vec::new(), Vec::with_capacity(offsets.len()));
@@ -571,23 +573,31 @@ impl Consumer {
             commits.push((partition, Committed { topic_id: assigned.topic_id, offset }, (log.clone(), records)));
         }
         if commits.is_empty() {
-            return Ok(Vec::new());
+            return Ok(Ok(Receipt::done(Ok(()))));
         }
         // Otherwise they would count in this process.
         self.options.broker.check_writable()?;
-        group.with(|members, now| {
+        // Under the lock of the group, so that no other member gets a partition in between.
+        let check = |members: &Members, now| {
             if self.sleeper.member.get().is_none() {
                 members.check_empty(&group.name)?;
             }
-            // Under the lock of the group, so that no other member gets a partition in between.
-            owners.iter().try_for_each(|(partition, owner)| members.check_owner(partition, *owner, now))?;
+            owners.iter().try_for_each(|(partition, owner)| members.check_owner(partition, *owner, now))
+        };
+        #[cfg(feature = "cluster")]
+        if self.options.broker.is_replicated() {
+            return group.with(|members, now| check(members, now).map(|()| self.send_commit(group, commits)));
+        }
+        let keys = group.with(|members, now| {
+            check(members, now)?;
             let keys = group.offsets.commit(&group.name, commits);
             if members.is_empty() {
                 // The group is forgotten some time after its last commit.
                 group.offsets.set_has_members(&group.name, false);
             }
             Ok(keys)
-        })
+        });
+        keys.map(|keys| self.options.broker.store_commits(keys))
     }
 
     /// Commits what polls have returned, if the program has asked for that.
@@ -623,11 +633,11 @@ impl Consumer {
             return Ok(Receipt::done(Ok(())));
         }
         let position = |index: &usize| (self.partitions[*index].partition.clone(), self.partitions[*index].position.into());
-        let keys = loop {
-            match self.note_commits(wanted.iter().map(position).collect()) {
+        let stored = loop {
+            match self.begin_commit(wanted.iter().map(position).collect()) {
                 // A topic was deleted just now.
                 Err(_) if wanted.extract_if(.., |index| self.partitions[*index].is_deleted()).count() > 0 => {}
-                keys => break keys?,
+                begun => break begun?,
             }
         };
         // Also if it cannot be stored now: it counts, and the next commit stores it.
@@ -635,7 +645,7 @@ impl Consumer {
             let assigned = &mut self.partitions[index];
             (assigned.committed, assigned.must_commit) = (Some(assigned.position), false);
         }
-        self.options.broker.store_commits(keys)
+        stored
     }
 
     /// The offset that the group has committed for a partition, by any member.
@@ -736,25 +746,23 @@ impl Consumer {
     /// As [`commit`](Self::commit). The consumer has left its group nevertheless.
     pub fn close(mut self) -> Result<()> {
         self.options.broker.check_process()?;
+        #[cfg(feature = "cluster")]
+        self.forget_done_commits();
         // What was lost since the last poll can neither be committed nor given up.
         let lost = self.follow_group(false);
         #[cfg(feature = "cluster")]
         self.commit_start_again();
         let lost = if self.options.auto_commit_every.is_some() { lost } else { Ok(()) };
-        let (owned, broker) = (self.assignment(), &self.options.broker);
-        let (is_replicated, is_read_only) = (broker.is_replicated(), broker.is_read_only());
-        let committed = self.give_up(&owned).and(lost);
-        if !is_replicated {
-            // The log then also says since when the group is empty.
-            self.sleeper.with_member(Members::leave);
-        }
-        let Some(group) = self.group.as_ref().filter(|_| !is_read_only) else { return committed };
-        // In a cluster, only its own partitions, and before it leaves. All others may belong to members on other brokers.
-        let is_stored = |partition: &TopicPartition| !is_replicated || owned.binary_search(partition).is_ok();
-        let partitions = group.offsets.partitions(&group.name).into_iter().filter(is_stored);
-        let stored =
-            self.options.broker.store_commits(partitions.map(|partition| (group.name.clone(), Some(partition))).collect());
+        let committed = self.give_up(&self.assignment()).and(lost);
+        // The log then also says since when the group is empty.
         self.sleeper.with_member(Members::leave);
+        #[cfg(feature = "cluster")]
+        if self.options.broker.is_replicated() {
+            return committed.and(self.wait_for_commits());
+        }
+        let Some(group) = self.group.as_ref().filter(|_| !self.options.broker.is_read_only()) else { return committed };
+        let keys = group.offsets.partitions(&group.name).into_iter().map(|partition| (group.name.clone(), Some(partition)));
+        let stored = self.options.broker.store_commits(keys.collect());
         committed.and(stored.and_then(Receipt::wait))
     }
 

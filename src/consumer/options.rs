@@ -541,6 +541,8 @@ impl ConsumerOptions {
             auto_commits: Vec::new(),
             #[cfg(feature = "cluster")]
             start_commits: Vec::new(),
+            #[cfg(feature = "cluster")]
+            sent_commits: Mutex::default(),
             alarm: Duration::ZERO,
         };
         for partition in std::mem::take(&mut consumer.options.assigned) {

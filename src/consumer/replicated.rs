@@ -1,8 +1,30 @@
 //! Consumers in a cluster: a copy can be replaced, and the other brokers say later whether they have a commit.
 
 use super::*;
+use crate::group::offsets::Commit;
 
 impl Consumer {
+    /// Sends offsets to the other brokers. The caller has the lock of the group.
+    pub(super) fn send_commit(&self, group: &Group, commits: Vec<Commit>) -> Result<Receipt<()>> {
+        let waiting = group.offsets.commit_on_all(&group.name, commits)?;
+        self.forget_done_commits();
+        self.sent_commits.lock().push_back(Receipt::pending(waiting.clone(), 0));
+        Ok(Receipt::pending(waiting, 0))
+    }
+
+    /// Forgets the commits whose receipts have a result. They get it in order.
+    pub(super) fn forget_done_commits(&self) {
+        let mut sent = self.sent_commits.lock();
+        while sent.front().is_some_and(|receipt| !matches!(receipt.finish(Some(Waker::noop())), Ok(None))) {
+            sent.pop_front();
+        }
+    }
+
+    /// Blocks until all commits are done. Returns the first error.
+    pub(super) fn wait_for_commits(&mut self) -> Result<()> {
+        self.sent_commits.get_mut().drain(..).map(Receipt::wait).fold(Ok(()), Result::and)
+    }
+
     /// Commits automatically. Also returns the error of an earlier commit.
     pub(super) fn commit_on_all(&mut self) -> Result<()> {
         let mut earlier = Ok(());

@@ -755,3 +755,19 @@ fn silent_strangers_cannot_keep_many_connections_open() {
         (start.elapsed() < Duration::from_secs(2)).then_some(())
     });
 }
+
+#[test]
+fn closing_waits_for_the_commit_of_a_partition_that_was_given_up() -> Result<()> {
+    let (_network, servers) = three();
+    let broker = &servers[0].broker;
+    broker.create_topic("orders", TopicOptions::new())?.partition(0)?.append([Record::new("a")]).wait()?;
+    let mut member = broker.consumer().group("workers").subscribe(["orders"]).auto_commit_every(PATIENCE).build()?;
+    assert_eq!(member.poll(PATIENCE)?.len(), 1);
+    servers[0].is_silent.store(true, Ordering::Relaxed);
+    member.subscribe(["others"])?;
+    let closing = thread::spawn(move || member.close());
+    thread::sleep(Duration::from_millis(300));
+    assert!(!closing.is_finished(), "no other broker has the commit");
+    servers[0].is_silent.store(false, Ordering::Relaxed);
+    closing.join().unwrap()
+}

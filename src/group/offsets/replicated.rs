@@ -51,20 +51,30 @@ impl OffsetLog {
         Self::follow_locked(&mut state, &entries, true)
     }
 
-    /// Stores what was noted under these keys on all brokers.
-    pub(super) fn store_on_all(self: &Arc<Self>, replication: &Arc<dyn Replication>, keys: Vec<Key>) -> Result<Receipt<()>> {
-        let state = self.state.lock();
+    /// Notes offsets of a group, and sends them to the other brokers.
+    pub(crate) fn commit_on_all(self: &Arc<Self>, group: &Arc<str>, commits: Vec<Commit>) -> Result<Arc<Waiting>> {
+        let mut state = self.state.lock();
+        // Also if an offset stays the same: the other brokers may have a later one.
+        let note = |(partition, committed, _): Commit| {
+            let key = (group.clone(), Some(partition.clone()));
+            let before = state.groups.entry(group.clone()).or_default().offsets.insert(partition, committed);
+            state.mark(key.clone(), before, None);
+            key
+        };
+        let keys = commits.into_iter().map(note).collect();
+        self.send(&state, keys)
+    }
+
+    /// Sends what was noted under these keys to the other brokers. Under the lock, so that a later commit comes later.
+    pub(super) fn send(self: &Arc<Self>, state: &State, keys: Vec<Key>) -> Result<Arc<Waiting>> {
+        let (_, replication) = self.replication.get().expect("the broker is in a cluster");
         let change_of = |key: Key| Some((state.unstored.get(&key).filter(|_| key.1.is_some())?.change, key));
         let changes: Vec<_> = keys.into_iter().filter_map(change_of).collect();
-        if changes.is_empty() {
-            return Ok(Receipt::done(Ok(())));
-        }
-        let entries = changes.iter().map(|(_, key)| (encode_key(key), self.value(&state, key))).collect();
+        let entries = changes.iter().map(|(_, key)| (encode_key(key), self.value(state, key))).collect();
         let waiting = Arc::<Waiting>::default();
         let sending = Sending { offsets: self.clone(), changes, waiting: waiting.clone() };
-        // Under the lock, so that a later commit of the same partition comes later.
         replication.begin(Change::Commit { entries }, Arc::new(sending))?;
-        Ok(Receipt::pending(waiting, 0))
+        Ok(waiting)
     }
 
     /// Puts back what the other brokers have, because they have not got these changes.
