@@ -38,11 +38,6 @@ impl GroupRow {
         self.members.iter().filter(move |(other, _)| **other != node).map(|(node, members)| (*node, &members[..]))
     }
 
-    /// The members on a broker.
-    pub(crate) fn members_on(&self, node: u64) -> &[GroupMember] {
-        self.members.get(&node).map_or(&[], |members| members)
-    }
-
     /// The nodes that have members.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = u64> {
         self.members.keys().copied()

@@ -658,7 +658,7 @@ fn follow_group(table: &Table, groups: &Groups, name: &Arc<str>, own: u64) {
             });
         }
     }
-    groups.set_share(name, group.members_on(own), group.share(own), others);
+    groups.set_share(name, group.share(own), others);
 }
 
 impl RaftSnapshotBuilder<Types> for Machine {

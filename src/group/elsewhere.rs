@@ -20,13 +20,17 @@ pub(super) struct Elsewhere {
     told: Option<Vec<GroupMember>>,
     /// The version in which the members were last looked at.
     version: Option<(MemberId, u64, bool)>,
+    /// What is withdrawn and not released yet.
     withdrawn: BTreeSet<TopicPartition>,
+    /// So many changes of the members are on their way to the other brokers.
+    unanswered: usize,
+    /// What the members get when all of these are done.
+    next_share: Option<Share>,
 }
 
 impl Groups {
-    /// Notes what the members of a group on this broker may work on, and which members there are on other brokers. `known` has the members on this
-    /// broker that the others know of.
-    pub(crate) fn set_share(&self, name: &Arc<str>, known: &[GroupMember], share: Share, others: Vec<MemberDescription>) {
+    /// Notes what the members of a group on this broker may work on, and which members there are on other brokers.
+    pub(crate) fn set_share(&self, name: &Arc<str>, share: Share, others: Vec<MemberDescription>) {
         let has_others = !others.is_empty();
         if others.is_empty() {
             self.elsewhere.lock().remove(name);
@@ -39,11 +43,11 @@ impl Groups {
                 // Under the lock of the members: what is withdrawn is released as soon as no member has it.
                 let mut elsewhere = group.elsewhere.lock();
                 members.has_others = has_others;
-                // What belonged to members that have left is not for those that came after them. The others will hear of these.
-                if known.is_empty() || elsewhere.told.as_ref().is_none_or(|told| told == known) {
-                    members.set_share(share.partitions, &share.withdrawn);
-                    elsewhere.withdrawn = share.withdrawn;
-                }
+                // A change that is on its way may give a partition away again. So until it is done, the members get no new one.
+                let now = share.partitions.iter().filter(|partition| elsewhere.unanswered == 0 || members.has(partition));
+                members.set_share(now.cloned().collect(), &share.withdrawn);
+                elsewhere.withdrawn.clone_from(&share.withdrawn);
+                elsewhere.next_share = (elsewhere.unanswered > 0).then_some(share);
             });
         }
     }
@@ -68,10 +72,8 @@ impl Group {
     /// Tells the other brokers which members there are here, and what they have given up.
     pub(super) fn tell_others(self: &Arc<Self>, replication: &dyn Replication, members: &Members) {
         let mut elsewhere = self.elsewhere.lock();
-        let begin = |change| {
-            // An error means that this broker has left the others. Its members hear of it when they commit.
-            let _ = replication.begin(change, Arc::new(Told(self.clone())));
-        };
+        // An error means that this broker has left the others. Its members hear of it when they commit.
+        let begin = |change| usize::from(replication.begin(change, Arc::new(Told(self.clone()))).is_ok());
         if elsewhere.version != Some(members.version()) {
             elsewhere.version = Some(members.version());
             let member = |(id, member): (MemberId, MemberDescription)| {
@@ -81,13 +83,13 @@ impl Group {
             let present: Vec<_> = members.descriptions().into_iter().map(member).collect();
             if elsewhere.told.as_ref() != Some(&present) {
                 elsewhere.told = Some(present.clone());
-                begin(Change::SetMembers { group: self.name.clone(), members: present });
+                elsewhere.unanswered += begin(Change::SetMembers { group: self.name.clone(), members: present });
             }
         }
         let released: Vec<_> = elsewhere.withdrawn.iter().filter(|partition| !members.has_owner(partition)).cloned().collect();
         if !released.is_empty() {
             elsewhere.withdrawn.retain(|partition| !released.contains(partition));
-            begin(Change::Release { group: self.name.clone(), partitions: released });
+            elsewhere.unanswered += begin(Change::Release { group: self.name.clone(), partitions: released });
         }
     }
 }
@@ -100,5 +102,14 @@ impl Done for Told {
         if result.is_err() {
             self.0.tell_again();
         }
+        self.0.with(|members, _| {
+            let mut elsewhere = self.0.elsewhere.lock();
+            elsewhere.unanswered -= 1;
+            if elsewhere.unanswered == 0
+                && let Some(share) = elsewhere.next_share.take().filter(|_| result.is_ok())
+            {
+                members.set_share(share.partitions, &share.withdrawn);
+            }
+        });
     }
 }

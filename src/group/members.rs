@@ -356,6 +356,12 @@ impl Members {
         }
     }
 
+    /// Whether a member works on the partition, or may do so.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn has(&self, partition: &TopicPartition) -> bool {
+        self.has_owner(partition) || self.share.as_ref().is_some_and(|share| share.contains(partition))
+    }
+
     /// Whether a member works on the partition.
     #[cfg(feature = "cluster")]
     pub(crate) fn has_owner(&self, partition: &TopicPartition) -> bool {

@@ -8,6 +8,10 @@ impl World {
         self.net.0.lock().held_back = is_held_back.then_some(2);
     }
 
+    fn member(&self, broker: u32) -> Consumer {
+        self.broker(broker).consumer().group("workers").subscribe(["orders"]).build().unwrap()
+    }
+
     fn assigned(&self, broker: u32) -> Consumer {
         self.broker(broker).consumer().group("workers").assign([("orders", 0)]).build().unwrap()
     }
@@ -38,5 +42,49 @@ fn a_commit_for_a_deleted_topic_changes_nothing() {
         let next = old.commit();
         assert_eq!(world.committed(), [Some(5); 2]);
         assert_eq!(next.await.unwrap_err().kind(), ErrorKind::NotFound);
+    });
+}
+
+/// Lets members poll for a moment, and returns how many partitions each one has then.
+async fn poll<const N: usize>(mut members: [&mut Consumer; N]) -> [usize; N] {
+    for _ in 0..10 {
+        sleep(20).await;
+        members.iter_mut().for_each(|member| drop(member.poll(Duration::ZERO).unwrap()));
+    }
+    members.map(|member| member.assignment().len())
+}
+
+#[test]
+fn a_late_release_takes_no_partition_from_a_working_member() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let mut first = world.member(2);
+        assert_eq!(poll([&mut first]).await, [2]);
+        world.hold_back(true);
+        // The other member leaves before it gets the partition.
+        assert_eq!(poll([&mut first, &mut world.member(1)]).await, [1, 0]);
+        poll([&mut first]).await;
+        let mut second = world.member(1);
+        sleep(100).await;
+        world.hold_back(false);
+        sleep(1000).await;
+        assert_eq!((poll([&mut second]).await, first.assignment().len()), ([1], 1));
+        first.commit().await.unwrap();
+    });
+}
+
+#[test]
+fn a_topic_that_is_created_again_has_one_owner_for_each_partition() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let mut first = world.member(2);
+        assert_eq!(poll([&mut first]).await, [2]);
+        world.hold_back(true);
+        let (mut second, mut third) = (world.member(2), world.member(1));
+        world.renew_orders().await;
+        assert_eq!(poll([&mut first, &mut second, &mut third]).await, [0, 0, 1]);
+        world.hold_back(false);
+        sleep(1000).await;
+        assert_eq!(poll([&mut first, &mut second, &mut third]).await.iter().sum::<usize>(), 2);
     });
 }
