@@ -56,7 +56,9 @@ pub(crate) enum Change {
     /// Deletes a topic.
     DeleteTopic { name: Arc<str>, topic_id: u128 },
     /// Stores offsets of groups, as `__consumer_offsets` has them. Without a value, what was committed is forgotten.
-    Commit { entries: Vec<(Vec<u8>, Option<Vec<u8>>)> },
+    ///
+    /// A member says in `removals` how often the members on its broker were removed. After one more time, the commit is refused.
+    Commit { entries: Vec<(Vec<u8>, Option<Vec<u8>>)>, removals: Option<u64> },
     /// Says which members a group has on this broker.
     SetMembers { group: Arc<str>, members: Vec<GroupMember> },
     /// Gives up partitions for members on other brokers.

@@ -48,6 +48,8 @@ pub(crate) struct Table {
     /// What groups have committed, as `__consumer_offsets` has it.
     offsets: BTreeMap<Vec<u8>, Vec<u8>>,
     pub(crate) groups: BTreeMap<Arc<str>, GroupRow>,
+    /// By node: how often the members on it were removed.
+    removals: BTreeMap<u64, u64>,
     /// For how long groups have had no members, and have committed nothing, in milliseconds.
     idle: BTreeMap<Arc<str>, u64>,
     /// The numbers of the brokers that shall have copies of a shard. A shard that does not exist yet has none.
@@ -83,7 +85,8 @@ pub(crate) struct Session {
 
 structs! {
     Table {
-        applied, members, epoch, leader, sessions, topics, offsets, groups, idle, places, founder, removed, logs, catalog_len
+        applied, members, epoch, leader, sessions, topics, offsets, groups, removals, idle, places, founder, removed, logs,
+        catalog_len
     }
     TopicRow { name, settings, partition_count }
     Session { number, sequence, outcomes }
@@ -124,11 +127,16 @@ impl Table {
         self.topics.iter().find(|(_, row)| *row.name == *name).map(|(id, _)| *id)
     }
 
+    fn removals_of(&self, node: u64) -> u64 {
+        self.removals.get(&node).copied().unwrap_or(0)
+    }
+
     /// Forgets the brokers that do not belong to the cluster any more: they have no commands on their way, and no members of groups.
     fn forget_strangers(&mut self) {
         let members = self.members.membership();
         let is_gone = |node: &u64| members.get_node(node).is_none();
         self.sessions.retain(|node, _| !is_gone(node));
+        self.removals.retain(|node, _| !is_gone(node));
         for group in self.groups.values_mut() {
             let gone: Vec<_> = group.nodes().filter(is_gone).collect();
             gone.into_iter().for_each(|node| group.set_members(node, Vec::new()));
@@ -229,7 +237,10 @@ impl Table {
                 self.groups.values_mut().for_each(|group| group.forget_topic(&row.name));
                 self.assign_all();
             }
-            Change::Commit { entries } => {
+            Change::Commit { entries, removals } => {
+                if removals.is_some_and(|removals| removals != self.removals_of(node)) {
+                    bail!(Fenced, "this broker did not answer for some time, so its members have lost their partitions");
+                }
                 for entry in entries {
                     let invalid = |error: Error| Error::new(ErrorKind::InvalidInput, error.to_string());
                     let (group, partition) = key_of(&entry.0).map_err(invalid)?;
@@ -259,6 +270,7 @@ impl Table {
                 self.assign(group);
             }
             Change::RemoveMembers { node } => {
+                *self.removals.entry(*node).or_default() += 1;
                 self.groups.values_mut().for_each(|group| group.set_members(*node, Vec::new()));
                 self.assign_all();
             }
@@ -457,9 +469,6 @@ impl Machine {
                 Err(_) if is_own => take_back(&state.table, broker, change)?,
                 Err(_) => {}
             }
-            if matches!(change, Change::RemoveMembers { node } if *node == self.outbox.node()) {
-                broker.groups_here().tell_again();
-            }
             outcomes.push(outcome);
         }
         let session = Session { number: sender.session, sequence: sender.sequence, outcomes };
@@ -483,7 +492,7 @@ impl Machine {
                 return self.catalog.with_copy(broker, (*topic_id, *partition), |log| log.delete_here(*before)).map(drop);
             }
             // A later commit of this broker may be on its way, but not if another one has the partition.
-            Change::Commit { entries } => return groups.offsets.follow(entries, !is_own),
+            Change::Commit { entries, .. } => return groups.offsets.follow(entries, !is_own),
             Change::AgeGroups { .. } => return follow_offsets(table, groups),
             Change::CreateTopic { name, settings } => {
                 let (id, options) = parse(settings)?;
@@ -518,6 +527,7 @@ impl Machine {
 
     /// Lets the groups on this broker follow the table.
     fn follow_groups(&self, table: &Table, groups: &Groups) {
+        groups.set_removals(table.removals_of(self.outbox.node()));
         // Some may have members no more, and are not in the table.
         let names: BTreeSet<_> = groups.names().into_iter().chain(table.groups.keys().cloned()).collect();
         names.iter().for_each(|name| follow_group(table, groups, name, self.outbox.node()));
@@ -600,8 +610,6 @@ impl Machine {
         drop(state);
         if self.shard == CATALOG {
             self.follow_all_groups()?;
-            // The others may have removed the members here, and this broker has not heard of it.
-            broker.groups_here().tell_again();
         }
         session.into_iter().for_each(|session| self.outbox.complete(session));
         Ok(())
@@ -628,7 +636,7 @@ impl Machine {
 
 /// This broker has begun a change that is not possible. It takes back what it has done before the others knew.
 fn take_back(table: &Table, broker: &Broker, change: &Change) -> Result<()> {
-    let Change::Commit { entries } = change else { return Ok(()) };
+    let Change::Commit { entries, .. } = change else { return Ok(()) };
     let stored: Vec<_> = entries.iter().map(|(key, _)| (key.clone(), table.offsets.get(key).cloned())).collect();
     broker.groups_here().offsets.follow(&stored, true)
 }

@@ -76,7 +76,7 @@ fn has_data(change: &Change) -> bool {
 fn len(change: &Change) -> usize {
     64 + match change {
         Change::Append { batch, .. } => batch.len(),
-        Change::Commit { entries } => {
+        Change::Commit { entries, .. } => {
             entries.iter().map(|(key, value)| 16 + key.len() + value.as_ref().map_or(0, Vec::len)).sum()
         }
         _ => 0,

@@ -13,7 +13,7 @@ use std::time::Duration;
 const FILE: &str = "state";
 const NEW_FILE: &str = "state-new";
 const MAGIC: &[u8; 8] = b"annalcls";
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 
 /// What the file says.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

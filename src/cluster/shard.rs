@@ -224,7 +224,7 @@ impl Shard {
                 partition_count(topic_id).is_none_or(|count| *partition < count)
             }
             Change::CreateTopic { name, .. } => check_name(name).is_ok() && **name != *OFFSETS_TOPIC,
-            Change::Commit { entries } => self.broker.upgrade().is_ok_and(|broker| {
+            Change::Commit { entries, .. } => self.broker.upgrade().is_ok_and(|broker| {
                 // A trial with offsets that are only in memory shows whether all keys and values can be decoded.
                 OffsetLog::new(broker.upkeep().clone(), Duration::ZERO).follow(entries, true).is_ok()
             }),

@@ -6,7 +6,7 @@ use crate::group::offsets::Commit;
 impl Consumer {
     /// Sends offsets to the other brokers. The caller has the lock of the group.
     pub(super) fn send_commit(&self, group: &Group, commits: Vec<Commit>) -> Result<Receipt<()>> {
-        let waiting = group.offsets.commit_on_all(&group.name, commits)?;
+        let waiting = group.offsets.commit_on_all(&group.name, commits, self.sleeper.member.get().is_some())?;
         self.forget_done_commits();
         self.sent_commits.lock().push_back(Receipt::pending(waiting.clone(), 0));
         Ok(Receipt::pending(waiting, 0))

@@ -52,10 +52,18 @@ impl Groups {
         }
     }
 
-    /// The other brokers have removed the members on this one, because it did not answer. They join again.
-    pub(crate) fn tell_again(&self) {
+    /// Notes how often the other brokers have removed the members on this one. Each time, these lose their partitions and join again.
+    pub(crate) fn set_removals(&self, removals: u64) {
+        if self.offsets.removals() == removals {
+            return;
+        }
         let groups = self.live.lock().clone();
-        groups.iter().for_each(Group::tell_again);
+        for group in groups {
+            group.with(|members, _| members.set_share(BTreeSet::new(), &BTreeSet::new()));
+            group.tell_again();
+        }
+        // Last, so that no commit of an old owner has the new count.
+        self.offsets.set_removals(removals);
     }
 }
 

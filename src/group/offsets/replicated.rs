@@ -51,8 +51,22 @@ impl OffsetLog {
         Self::follow_locked(&mut state, &entries, true)
     }
 
+    /// How often the other brokers have removed the members on this one, as far as it knows.
+    pub(crate) fn removals(&self) -> u64 {
+        self.state.lock().removals
+    }
+
+    pub(crate) fn set_removals(&self, removals: u64) {
+        self.state.lock().removals = removals;
+    }
+
     /// Notes offsets of a group, and sends them to the other brokers.
-    pub(crate) fn commit_on_all(self: &Arc<Self>, group: &Arc<str>, commits: Vec<Commit>) -> Result<Arc<Waiting>> {
+    pub(crate) fn commit_on_all(
+        self: &Arc<Self>,
+        group: &Arc<str>,
+        commits: Vec<Commit>,
+        by_member: bool,
+    ) -> Result<Arc<Waiting>> {
         let mut state = self.state.lock();
         // Also if an offset stays the same: the other brokers may have a later one.
         let note = |(partition, committed, _): Commit| {
@@ -62,18 +76,18 @@ impl OffsetLog {
             key
         };
         let keys = commits.into_iter().map(note).collect();
-        self.send(&state, keys)
+        self.send(&state, keys, by_member)
     }
 
     /// Sends what was noted under these keys to the other brokers. Under the lock, so that a later commit comes later.
-    pub(super) fn send(self: &Arc<Self>, state: &State, keys: Vec<Key>) -> Result<Arc<Waiting>> {
+    pub(super) fn send(self: &Arc<Self>, state: &State, keys: Vec<Key>, by_member: bool) -> Result<Arc<Waiting>> {
         let (_, replication) = self.replication.get().expect("the broker is in a cluster");
         let change_of = |key: Key| Some((state.unstored.get(&key).filter(|_| key.1.is_some())?.change, key));
         let changes: Vec<_> = keys.into_iter().filter_map(change_of).collect();
         let entries = changes.iter().map(|(_, key)| (encode_key(key), self.value(state, key))).collect();
         let waiting = Arc::<Waiting>::default();
         let sending = Sending { offsets: self.clone(), changes, waiting: waiting.clone() };
-        replication.begin(Change::Commit { entries }, Arc::new(sending))?;
+        replication.begin(Change::Commit { entries, removals: by_member.then_some(state.removals) }, Arc::new(sending))?;
         Ok(waiting)
     }
 

@@ -88,3 +88,26 @@ fn a_topic_that_is_created_again_has_one_owner_for_each_partition() {
         assert_eq!(poll([&mut first, &mut second, &mut third]).await.iter().sum::<usize>(), 2);
     });
 }
+
+#[test]
+fn a_removed_member_cannot_move_the_offset_back() {
+    for has_it_again in [false, true] {
+        Runtime::with_seed(1).block_on(async {
+            let world = World::with_orders().await;
+            let mut old = world.member(2);
+            assert_eq!(poll([&mut old]).await, [2]);
+            world.hold_back(true);
+            // This arrives before the commit, and brings the partitions back to broker 2.
+            let other = has_it_again.then(|| world.member(2));
+            let late = old.commit_offsets([(("orders", 0), 0)]);
+            world.node(1).change(Change::RemoveMembers { node: world.node(2).id }).await.unwrap();
+            world.assigned(1).commit_offsets([(("orders", 0), 1)]).await.unwrap();
+            world.hold_back(false);
+            assert_eq!(late.await.unwrap_err().kind(), ErrorKind::Fenced);
+            assert_eq!(world.committed(), [Some(1); 2]);
+            drop(other);
+            assert_eq!(poll([&mut old]).await, [2]);
+            old.commit().await.unwrap();
+        });
+    }
+}
