@@ -26,11 +26,24 @@ pub(crate) struct Calls {
     transport: Arc<dyn Transport>,
     next_number: AtomicU64,
     /// The questions of this broker that have no answer yet.
-    open: Mutex<BTreeMap<u64, OneshotSenderOf<Types, Vec<u8>>>>,
+    open: Mutex<BTreeMap<u64, Asked>>,
     /// The questions of others.
     questions: Mutex<VecDeque<Question>>,
     /// Counts the questions of others.
     arrived: Watermark,
+}
+
+/// A question of this broker.
+struct Asked {
+    to: String,
+    lane: Lane,
+    len: usize,
+    answer: OneshotSenderOf<Types, Vec<u8>>,
+}
+
+/// How long so many bytes may take. A link that carries a megabyte in a second is fast enough.
+pub(super) fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_micros(bytes as u64)
 }
 
 /// A question of another broker.
@@ -87,8 +100,8 @@ impl Calls {
                 self.arrived.increment();
             }
             ANSWER => {
-                if let Some(sender) = self.open.lock().remove(&number) {
-                    let _ = sender.send(body);
+                if let Some(asked) = self.open.lock().remove(&number) {
+                    let _ = asked.answer.send(body);
                 }
             }
             other => return Err(malformed(format_args!("there is no frame {other}"))),
@@ -103,16 +116,20 @@ impl Calls {
         self.transport.send(to, lane, writer.0);
     }
 
-    /// Asks the broker at an address.
+    /// Asks the broker at an address. The time for earlier questions in the same lane is added to `patience`.
     ///
     /// # Errors
     /// `Unavailable` if there is no answer in time. The question may have arrived.
     pub(crate) async fn ask<A: Wire>(&self, to: &str, lane: Lane, question: &impl Wire, patience: Duration) -> Result<A> {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        let (sender, receiver) = Types::oneshot();
-        self.open.lock().insert(number, sender);
+        let ((answer, receiver), body) = (Types::oneshot(), question.to_bytes());
+        // Otherwise repeated questions could fill a slow link for ever.
+        let ahead = self.open.lock().values().filter(|asked| asked.lane == lane && asked.to == to).map(|asked| asked.len).sum();
+        let patience = patience + transfer_time(ahead);
+        self.open.lock().insert(number, Asked { to: to.to_owned(), lane, len: body.len(), answer });
         let _open = Open(self, number);
-        self.send(to, lane, QUESTION, number, &question.to_bytes());
+        self.send(to, lane, QUESTION, number, &body);
+        drop(body);
         match Types::timeout(patience, receiver).await {
             Ok(Ok(answer)) => A::from_bytes(&answer),
             _ => {

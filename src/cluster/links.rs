@@ -1,7 +1,7 @@
 //! What openraft sends to other brokers.
 
 use crate::Error;
-use crate::cluster::calls::Calls;
+use crate::cluster::calls::{Calls, transfer_time};
 use crate::cluster::machine::Table;
 use crate::cluster::question::{NodeQuestion, Question};
 use crate::cluster::raft::{Member, Snapshot, Types, Vote, entry_len};
@@ -26,9 +26,9 @@ pub(crate) const SHORT_PATIENCE: Duration = Duration::from_millis(500);
 /// A new broker copies records. The leader asks so often whether it has them all.
 const COPY_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long to wait for an answer to so many bytes. A link that carries a megabyte in a second is fast enough.
+/// How long to wait for an answer to so many bytes.
 pub(crate) fn patience(bytes: usize) -> Duration {
-    SHORT_PATIENCE + Duration::from_micros(bytes as u64)
+    SHORT_PATIENCE + transfer_time(bytes)
 }
 
 /// Makes a [`Link`] to each broker for a shard.

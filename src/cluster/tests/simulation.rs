@@ -76,6 +76,8 @@ struct NetState {
     yes_delay: u64,
     /// The commands of this broker are lost. It still hears what the others do.
     held_back: Option<u32>,
+    /// Links that carry only a megabyte of records in a second, and when they are free again.
+    slow: BTreeMap<(String, String), InstantOf<Types>>,
 }
 
 struct NetTransport(Net, String);
@@ -103,7 +105,12 @@ impl Transport for NetTransport {
             if lane == Lane::Copies {
                 state.copies.insert(to.to_owned(), self.1.clone());
             }
-            (state.bad_percent, u64::from(lane == Lane::Copies) * state.copy_delay + u64::from(is_yes) * state.yes_delay)
+            let mut delay = u64::from(lane == Lane::Copies) * state.copy_delay + u64::from(is_yes) * state.yes_delay;
+            if let Some(free_at) = state.slow.get_mut(&link).filter(|_| lane == Lane::Records) {
+                *free_at = Types::now().max(*free_at) + Duration::from_micros(frame.len() as u64);
+                delay += (*free_at - Types::now()).as_millis() as u64;
+            }
+            (state.bad_percent, delay)
         };
         let (copies, delay) = match below(100) {
             chance if chance < bad_percent => (0, 0),
@@ -1044,4 +1051,30 @@ fn a_broker_deletes_a_topic_that_a_crash_has_taken_from_its_table() {
         sleep(5000).await;
         assert_eq!(topics(), ["orders"]);
     });
+}
+
+#[test]
+fn all_shards_work_together_over_a_slow_link() {
+    for sender in [1, 2] {
+        Runtime::with_seed(1).block_on(async {
+            let world = World::with_orders().await;
+            // Its partition 0 belongs to shard 1.
+            world.node(1).change(create("news", 3)).await.unwrap();
+            world.cut_off(3);
+            sleep(3000).await;
+            world.net.0.lock().slow.extend([("1", "2"), ("2", "1")].map(|(from, to)| ((from.into(), to.into()), Types::now())));
+            let clients = [("news", 0), ("orders", 0), ("orders", 1)].map(|(topic, partition)| {
+                let log = world.broker(sender).topic(topic).unwrap().partition_here(partition).unwrap();
+                Types::spawn(async move {
+                    for _ in 0..10 {
+                        log.append([Record::new(&vec![7; 700_000])]).await?;
+                    }
+                    Result::<()>::Ok(())
+                })
+            });
+            for client in clients {
+                client.await.unwrap().unwrap();
+            }
+        });
+    }
 }
