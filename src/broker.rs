@@ -678,7 +678,8 @@ impl Broker {
     ///
     /// # Errors
     /// The first reason why a record may not be on the disk: `Io`, `NoSpace` or `Poisoned`, or the error of a record that no receipt and no
-    /// flush has reported, unless its partition was closed before. In a cluster, `OutcomeUnknown` if the other brokers have not answered in time.
+    /// flush has reported, unless its partition was closed before. In a cluster, only a flush counts as a report, and the error
+    /// is `OutcomeUnknown` if the other brokers have not answered in time.
     pub fn close(&self) -> Result<()> {
         let inner = &*self.inner;
         self.check_process()?;

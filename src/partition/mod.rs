@@ -730,14 +730,7 @@ impl Partition {
             // The partition was opened by itself.
             lock.release();
         }
-        // In a cluster, somebody may have seen it.
-        let first_error = inner
-            .first_error
-            .lock()
-            .unreported
-            .take()
-            .or_else(|| inner.unflushed.lock().1.take())
-            .filter(|_| !self.is_replicated());
+        let first_error = inner.first_error.lock().unreported.take().or_else(|| inner.unflushed.lock().1.take());
         result.and(first_error.map_or(Ok(true), Err))
     }
 

@@ -1078,3 +1078,22 @@ fn all_shards_work_together_over_a_slow_link() {
         });
     }
 }
+
+#[test]
+fn closing_reports_records_that_have_failed_before() {
+    for by_producer in [false, true] {
+        Runtime::with_seed(1).block_on(async {
+            let world = World::with_orders().await;
+            let (broker, record) = (world.broker(2), Record::new("42"));
+            let (orders, producer) = (broker.topic("orders").unwrap(), broker.producer().build().unwrap());
+            world.cut_off(2);
+            drop(if by_producer {
+                producer.send(&orders, record).unwrap()
+            } else {
+                orders.partition(0).unwrap().append([record])
+            });
+            sleep(5000).await;
+            assert_eq!(broker.close().unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+        });
+    }
+}
