@@ -27,7 +27,7 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{ChangeMembers, RaftMetrics};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -36,6 +36,8 @@ const JOURNAL: &str = "journal";
 const LAG_MAX: u64 = 100;
 /// So much is copied with one question.
 const COPY_BYTES: usize = 1 << 20;
+/// While the disk hangs, the leader repeats its requests. When so many bytes of them wait, the next ones are dropped.
+const APPENDING_BYTES_MAX: usize = 128 << 20;
 /// The largest batch of a journal. It is larger than the largest change.
 const JOURNAL_BATCH_BYTES_MAX: u32 = 65 << 20;
 /// The largest command that fits into a batch of a journal, with the headers of the entry and the batch.
@@ -82,6 +84,8 @@ pub(crate) struct Shard {
     /// Why copied records could not be stored.
     copy_error: OnceLock<Error>,
     checkpoint: Mutex<Checkpoint>,
+    /// The size of the leader's requests that wait for the journal.
+    appending_bytes: AtomicUsize,
 }
 
 /// When the last checkpoint was written.
@@ -155,6 +159,7 @@ impl Shard {
             joining: Mutex::default(),
             addresses,
             is_copying: AtomicBool::new(false),
+            appending_bytes: AtomicUsize::new(0),
             failed_copies: AtomicU32::new(0),
             copy_error: OnceLock::new(),
             checkpoint: Mutex::default(),
@@ -415,7 +420,14 @@ impl Shard {
     pub(crate) async fn answer(self: Arc<Self>, asked: &calls::Question, question: NodeQuestion) {
         let (calls, raft) = (&self.calls, &self.raft);
         match question {
-            NodeQuestion::Append(request) => calls.answer(asked, Lane::Control, raft.append_entries(request).await.ok()),
+            NodeQuestion::Append(request) => {
+                // A short request takes more memory than its bytes.
+                let len = asked.body.len().max(4 << 10);
+                if self.appending_bytes.fetch_add(len, Ordering::Relaxed) < APPENDING_BYTES_MAX {
+                    calls.answer(asked, Lane::Control, raft.append_entries(request).await.ok());
+                }
+                self.appending_bytes.fetch_sub(len, Ordering::Relaxed);
+            }
             NodeQuestion::Vote(request) => calls.answer(asked, Lane::Control, raft.vote(request).await.ok()),
             NodeQuestion::PreVote(request) => calls.answer(asked, Lane::Control, raft.pre_vote(request).await.ok()),
             NodeQuestion::Install(vote, table) => {
