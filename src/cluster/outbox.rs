@@ -219,7 +219,7 @@ impl Outbox {
         let sent = queue.sent.take_if(|sent| is_late(sent.at));
         let mut late = Vec::new();
         // What follows on a failed change fails as well, so that no record overtakes another one.
-        while let Some(begun) = queue.pop_if(|begun| sent.is_some() || is_late(begun.at)) {
+        while let Some(begun) = queue.pop_if(|begun| sent.is_some() || !late.is_empty() || is_late(begun.at)) {
             queue.bytes -= len(&begun.change);
             queue.failures += usize::from(has_data(&begun.change));
             late.push(begun.done);

@@ -9,6 +9,7 @@ use crate::cluster::calls::ANSWER;
 use crate::cluster::catalog::{CATALOG, shards};
 use crate::cluster::machine::Session;
 use crate::cluster::node::{Node, NodeOptions};
+use crate::cluster::outbox::{Outbox, PATIENCE};
 use crate::cluster::question::{CopiedRecords, Question};
 use crate::cluster::raft::{Member, Runtime, Types, nap};
 use crate::cluster::shard::{JournalSizes, Shard};
@@ -19,7 +20,7 @@ use crate::cluster::{Cluster, Handle, NodeCell};
 use crate::disk::{Fault, Operation, SimDisk};
 use crate::partition::{Retention, TopicOptions};
 use crate::record::{Batch, FRAME_LEN, Record, TimestampSource};
-use crate::replication::Change;
+use crate::replication::{Change, Nobody};
 use crate::schedule::Maintenance;
 use crate::support::{repeat, size};
 use crate::{ErrorKind, Result};
@@ -1096,4 +1097,17 @@ fn closing_reports_records_that_have_failed_before() {
             assert_eq!(broker.close().unwrap_err().kind(), ErrorKind::OutcomeUnknown);
         });
     }
+}
+
+#[test]
+fn no_record_overtakes_one_that_was_never_sent() {
+    Runtime::with_seed(1).block_on(async {
+        let outbox = Outbox::new(1, 1, Arc::default());
+        outbox.begin(append(ORDERS, 0), Arc::new(Nobody)).unwrap();
+        // The process is paused.
+        Types::sleep(PATIENCE).await;
+        outbox.begin(append(ORDERS, 0), Arc::new(Nobody)).unwrap();
+        outbox.give_up(PATIENCE);
+        assert_eq!(outbox.failures(), 2);
+    });
 }
