@@ -83,7 +83,7 @@ impl Journal {
         sync(&self.log)
     }
 
-    /// Ends all work on the files, also in the background, because they will be removed.
+    /// Ends all work on the files, also in the background.
     pub(crate) fn abandon(&self) {
         self.log.abandon();
     }

@@ -356,7 +356,7 @@ impl Machine {
 
     fn unless_stopped<G: std::ops::Deref<Target = bool>>(&self, is_stopped: G) -> Result<G> {
         if *is_stopped {
-            bail!(Closed, "the copy of shard {} was deleted", self.shard);
+            bail!(Closed, "the copy of shard {} was closed or deleted", self.shard);
         }
         Ok(is_stopped)
     }

@@ -457,6 +457,7 @@ impl Node {
         for shard in shards {
             // An error means that it has ended already.
             let _ = shard.raft.shutdown().await;
+            on_disk(move || shard.machine.stop()).await;
         }
     }
 

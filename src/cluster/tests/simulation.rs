@@ -1111,3 +1111,12 @@ fn no_record_overtakes_one_that_was_never_sent() {
         assert_eq!(outbox.failures(), 2);
     });
 }
+
+#[test]
+fn no_journal_is_written_after_the_broker_has_left() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        world.node(1).shut_down().await;
+        assert_eq!(world.node(1).shard(2).unwrap().journal.first_of_last(0).unwrap_err().kind(), ErrorKind::Closed);
+    });
+}
