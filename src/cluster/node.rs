@@ -715,7 +715,8 @@ fn remove_shard(directory: &dyn Directory, broker: &Broker, number: u32) -> Resu
         // Topics can be deleted meanwhile.
         let Some(topic) = unless(ErrorKind::NotFound, broker.topic(name))? else { continue };
         let mut partitions = (0..topic.partition_count()).filter(|partition| shard_of(topic.id(), *partition) == number);
-        partitions.try_for_each(|partition| unless(ErrorKind::NotFound, topic.renew_copy(partition, 0)).map(drop))?;
+        let renewed = partitions.try_for_each(|partition| topic.renew_copy(partition, 0));
+        unless(ErrorKind::NotFound, topic.check())?.map_or(Ok(()), |()| renewed)?;
     }
     // Last, because it says what is left to do.
     directory.remove_directory(&format!("{number}{OLD}"))

@@ -32,6 +32,8 @@ impl Topic {
         let directory = &*self.inner.directory;
         finish_renewal(directory, partition)?;
         let [name, new, old] = names_of_copies(partition);
+        // Somebody may have removed it.
+        directory.create_directory(&name)?;
         Partition::create_at(&directory.create_directory(&new)?, offset)?;
         directory.sync()?;
         // The files are removed one by one. If a crash cuts that off, the rest must not be taken for a partition.

@@ -135,3 +135,12 @@ fn a_waker_can_open_the_new_copy() -> Result<()> {
     assert_eq!(ends.recv_timeout(Duration::from_secs(10)), Ok(7));
     Ok(())
 }
+
+#[test]
+fn a_copy_without_a_directory_is_replaced() -> Result<()> {
+    let (broker, orders, _) = orders()?;
+    broker.owned_directory()?.0.open_directory("orders")?.remove_directory("0")?;
+    orders.renew_copy(0, 7)?;
+    assert_eq!(orders.partition(0)?.log_end_offset(), 7);
+    Ok(())
+}
