@@ -57,7 +57,7 @@ pub(crate) enum Change {
     DeleteTopic { name: Arc<str>, topic_id: u128 },
     /// Stores offsets of groups, as `__consumer_offsets` has them. Without a value, what was committed is forgotten.
     ///
-    /// A member says in `removals` how often the members on its broker were removed. After one more time, the commit is refused.
+    /// A member says in `removals` how often the members on its broker were removed. After one more time, the commit replaces no offset.
     Commit { entries: Vec<(Vec<u8>, Option<Vec<u8>>)>, removals: Option<u64> },
     /// Says which members a group has on this broker.
     SetMembers { group: Arc<str>, members: Vec<GroupMember> },

@@ -15,7 +15,7 @@ use crate::cluster::outbox::Outbox;
 use crate::cluster::promises::PromiseFile;
 use crate::cluster::raft::{Entry, LeaderId, LogId, Snapshot, SnapshotMeta, StoredMembers, Types, on_disk};
 use crate::cluster::wire::{Command, Outcome, Reader, Wire, Writer, structs};
-use crate::group::offsets::{begin_new, key_of, topic_id_of};
+use crate::group::offsets::{self, begin_new, key_of, topic_id_of};
 use crate::group::{Groups, MemberDescription};
 use crate::partition::{Partition, TopicOptions};
 use crate::record::{BatchRef, FRAME_LEN, place};
@@ -173,6 +173,29 @@ impl Table {
         self.idle.retain(|_, age| *age < retention);
     }
 
+    /// Notes the offset of one partition. `was_removed`: the member has lost its partitions since it has committed.
+    fn commit(&mut self, entry: &offsets::Entry, node: u64, was_removed: bool) -> Result<()> {
+        let invalid = |error: Error| Error::new(ErrorKind::InvalidInput, error.to_string());
+        let (key, value) = entry;
+        let (group, partition) = key_of(key).map_err(invalid)?;
+        if topic_id_of(entry).map_err(invalid)?.is_some_and(|id| !self.topics.contains_key(&id)) {
+            bail!(NotFound, "{partition} is gone: its topic was deleted");
+        }
+        // A first offset moves nothing back. Without it, the group could begin at a later end.
+        if was_removed && self.offsets.contains_key(key) {
+            bail!(Fenced, "this broker did not answer for some time, so its member has lost {partition}");
+        }
+        if !self.groups.get(&group).is_none_or(|group| group.lets_commit(node, &partition)) {
+            bail!(Fenced, "{partition} belongs to a member of group {group} on another broker");
+        }
+        self.idle.remove(&group);
+        match value {
+            Some(value) => self.offsets.insert(key.clone(), value.clone()),
+            None => self.offsets.remove(key),
+        };
+        Ok(())
+    }
+
     /// Notes a change that a node has begun, and returns what has become of it.
     fn change(&mut self, change: &Change, node: u64) -> Outcome {
         match change {
@@ -238,26 +261,9 @@ impl Table {
                 self.assign_all();
             }
             Change::Commit { entries, removals } => {
-                if removals.is_some_and(|removals| removals != self.removals_of(node)) {
-                    bail!(Fenced, "this broker did not answer for some time, so its members have lost their partitions");
-                }
-                for entry in entries {
-                    let invalid = |error: Error| Error::new(ErrorKind::InvalidInput, error.to_string());
-                    let (group, partition) = key_of(&entry.0).map_err(invalid)?;
-                    if topic_id_of(entry).map_err(invalid)?.is_some_and(|id| !self.topics.contains_key(&id)) {
-                        bail!(NotFound, "{partition} is gone: its topic was deleted");
-                    }
-                    if !self.groups.get(&group).is_none_or(|group| group.lets_commit(node, &partition)) {
-                        bail!(Fenced, "{partition} belongs to a member of group {group} on another broker");
-                    }
-                    self.idle.remove(&group);
-                }
-                for (key, value) in entries {
-                    match value {
-                        Some(value) => drop(self.offsets.insert(key.clone(), value.clone())),
-                        None => drop(self.offsets.remove(key)),
-                    }
-                }
+                let was_removed = removals.is_some_and(|removals| removals != self.removals_of(node));
+                // One that is refused does not hold up the others.
+                entries.iter().map(|entry| self.commit(entry, node, was_removed)).fold(Ok(()), Result::and)?;
             }
             Change::AgeGroups { millis, retention } => self.age_groups(*millis, *retention),
             Change::SetMembers { group, members } => {
@@ -466,8 +472,7 @@ impl Machine {
             let outcome = state.table.change(change, sender.node);
             match &outcome {
                 Ok(offsets) => self.follow(state, broker, change, is_own, offsets.start, index)?,
-                Err(_) if is_own => take_back(&state.table, broker, change)?,
-                Err(_) => {}
+                Err(_) => follow_refused(&state.table, broker, change, is_own)?,
             }
             outcomes.push(outcome);
         }
@@ -634,11 +639,11 @@ impl Machine {
     }
 }
 
-/// This broker has begun a change that is not possible. It takes back what it has done before the others knew.
-fn take_back(table: &Table, broker: &Broker, change: &Change) -> Result<()> {
+/// A change has failed, but a part of a commit may be stored. If this broker has begun it, it takes back the rest.
+fn follow_refused(table: &Table, broker: &Broker, change: &Change, is_own: bool) -> Result<()> {
     let Change::Commit { entries, .. } = change else { return Ok(()) };
     let stored: Vec<_> = entries.iter().map(|(key, _)| (key.clone(), table.offsets.get(key).cloned())).collect();
-    broker.groups_here().offsets.follow(&stored, true)
+    broker.groups_here().offsets.follow(&stored, is_own)
 }
 
 /// Lets this broker have the offsets that the table has, and no others but commits that are on their way.

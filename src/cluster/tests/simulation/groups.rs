@@ -1,7 +1,7 @@
 //! Broker 2 hears what the others do in a group, while its own commands arrive late. Broker 1 leads the catalog.
 
 use super::*;
-use crate::Consumer;
+use crate::{Consumer, StartAt};
 
 impl World {
     fn hold_back(&self, is_held_back: bool) {
@@ -110,4 +110,35 @@ fn a_removed_member_cannot_move_the_offset_back() {
             old.commit().await.unwrap();
         });
     }
+}
+
+#[test]
+fn a_deleted_topic_takes_no_other_commit_with_it() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        world.node(2).change(create("news", 3)).await.unwrap();
+        world.hold_back(true);
+        let late = world.broker(2).consumer().group("workers").assign([("news", 0), ("orders", 0)]).build().unwrap().commit();
+        world.node(1).change(delete("news", 3)).await.unwrap();
+        world.hold_back(false);
+        assert_eq!(late.await.unwrap_err().kind(), ErrorKind::NotFound);
+        sleep(100).await;
+        assert_eq!(world.committed(), [Some(0); 2]);
+    });
+}
+
+#[test]
+fn a_removed_member_still_stores_where_its_group_begins() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let mut member =
+            world.broker(2).consumer().group("workers").subscribe(["orders"]).start_at(StartAt::Latest).build().unwrap();
+        sleep(200).await;
+        world.hold_back(true);
+        assert_eq!(poll([&mut member]).await, [2]);
+        world.node(1).change(Change::RemoveMembers { node: world.node(2).id }).await.unwrap();
+        world.hold_back(false);
+        sleep(1000).await;
+        assert_eq!(world.committed(), [Some(1); 2]);
+    });
 }
