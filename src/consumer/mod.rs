@@ -747,7 +747,7 @@ impl Consumer {
     pub fn close(mut self) -> Result<()> {
         self.options.broker.check_process()?;
         #[cfg(feature = "cluster")]
-        self.forget_done_commits();
+        self.forget_refused_commits();
         // What was lost since the last poll can neither be committed nor given up.
         let lost = self.follow_group(false);
         #[cfg(feature = "cluster")]

@@ -6,18 +6,21 @@ use crate::group::offsets::Commit;
 impl Consumer {
     /// Sends offsets to the other brokers. The caller has the lock of the group.
     pub(super) fn send_commit(&self, group: &Group, commits: Vec<Commit>) -> Result<Receipt<()>> {
-        let waiting = group.offsets.commit_on_all(&group.name, commits, self.sleeper.member.get().is_some())?;
-        self.forget_done_commits();
-        self.sent_commits.lock().push_back(Receipt::pending(waiting.clone(), 0));
-        Ok(Receipt::pending(waiting, 0))
-    }
-
-    /// Forgets the commits whose receipts have a result. They get it in order.
-    pub(super) fn forget_done_commits(&self) {
+        let waiting = group.offsets.commit_on_all(&group.name, commits, self.sleeper.member.get().is_some());
+        let receipt = || waiting.clone().map(|waiting| Receipt::pending(waiting, 0));
         let mut sent = self.sent_commits.lock();
-        while sent.front().is_some_and(|receipt| !matches!(receipt.finish(Some(Waker::noop())), Ok(None))) {
+        // They get their results in order.
+        while sent.front().is_some_and(|earlier| !matches!(earlier.finish(Some(Waker::noop())), Ok(None))) {
             sent.pop_front();
         }
+        sent.push_back(receipt().unwrap_or_else(|error| Receipt::done(Err(error))));
+        receipt()
+    }
+
+    /// Forgets commits that were refused because a partition is lost. Nobody could store them any more.
+    pub(super) fn forget_refused_commits(&mut self) {
+        let is_refused = |error: Error| [ErrorKind::Fenced, ErrorKind::NotFound].contains(&error.kind());
+        self.sent_commits.get_mut().retain(|receipt| !receipt.finish(Some(Waker::noop())).is_err_and(is_refused));
     }
 
     /// Blocks until all commits are done. Returns the first error.

@@ -142,3 +142,14 @@ fn a_removed_member_still_stores_where_its_group_begins() {
         assert_eq!(world.committed(), [Some(1); 2]);
     });
 }
+
+#[test]
+fn closing_says_that_the_last_commit_is_not_stored() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let consumer = world.assigned(2);
+        world.node(2).outbox(CATALOG).close(error!(Io, "the disk has failed"));
+        drop(consumer.commit());
+        assert_eq!(consumer.close().unwrap_err().kind(), ErrorKind::Io);
+    });
+}
