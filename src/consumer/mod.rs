@@ -602,9 +602,13 @@ impl Consumer {
 
     /// Commits what polls have returned, if the program has asked for that.
     fn commit_automatically(&mut self) -> Result<()> {
-        let Some((interval, group)) = self.options.auto_commit_every.zip(self.group.as_ref()) else { return Ok(()) };
+        let Some(interval) = self.options.auto_commit_every else { return Ok(()) };
+        let group = self.group()?.clone();
         self.next_auto_commit = group.timer.clock.now().saturating_add(interval);
-        for assigned in self.partitions.iter_mut().filter(|assigned| assigned.owner.is_none()) {
+        if self.partitions.iter().any(|assigned| assigned.log.is_some() && assigned.committed.is_none()) {
+            self.commit_start();
+        }
+        for assigned in self.partitions.iter_mut().filter(|assigned| assigned.owner.is_none() && assigned.log.is_some()) {
             // Without members, the offsets can expire while the consumer waits.
             let needs_commit = assigned.position > 0 || self.options.start_at != StartAt::Earliest;
             assigned.must_commit |=
@@ -616,9 +620,6 @@ impl Consumer {
         }
         // Also if there is nothing new to commit.
         group.offsets.renew(&group.name);
-        if self.partitions.iter().any(|assigned| assigned.log.is_some() && assigned.committed.is_none()) {
-            self.commit_start();
-        }
         // It is in the log already when this returns.
         self.commit_where(Assigned::is_behind).map(drop)
     }

@@ -153,3 +153,19 @@ fn closing_says_that_the_last_commit_is_not_stored() {
         assert_eq!(consumer.close().unwrap_err().kind(), ErrorKind::Io);
     });
 }
+
+#[test]
+fn an_assigned_consumer_stores_its_start_after_an_outage() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        sleep(200).await;
+        let options = world.broker(2).consumer().group("workers").assign([("orders", 0)]).start_at(StartAt::Latest);
+        let mut consumer = options.auto_commit_every(Duration::from_secs(60)).build().unwrap();
+        world.hold_back(true);
+        poll([&mut consumer]).await;
+        sleep(5000).await;
+        world.hold_back(false);
+        poll([&mut consumer]).await;
+        assert_eq!(world.committed(), [Some(1); 2]);
+    });
+}
