@@ -765,11 +765,23 @@ impl Node {
         }
         let leader = self.leader_of(number).await?;
         let question = Question::Propose(number, command.clone());
-        let answer = self.calls.ask(&leader, Lane::Records, &question, patience(2 * command.0.len())).await.ok().flatten();
-        if answer.is_none() {
-            self.leaders.lock().remove(&number);
+        let answer = self.calls.ask(&leader, Lane::Records, &question, patience(2 * command.0.len()));
+        if let Select2::First(Ok(Some(session))) = Types::select2(answer, self.wait_for_next_leader(number, &leader)).await {
+            return Some(session);
         }
-        answer
+        self.leaders.lock().remove(&number);
+        None
+    }
+
+    /// Waits until a shard has another leader than the one at this address.
+    async fn wait_for_next_leader(&self, number: u32, address: &str) {
+        loop {
+            Types::sleep(SHORT_PATIENCE).await;
+            self.leaders.lock().remove(&number);
+            if self.leader_of(number).await.is_some_and(|leader| leader != address) {
+                return;
+            }
+        }
     }
 
     /// Where the leader of a shard is. If this broker has no copy, it asks the others.

@@ -1120,3 +1120,16 @@ fn no_journal_is_written_after_the_broker_has_left() {
         assert_eq!(world.node(1).shard(2).unwrap().journal.first_of_last(0).unwrap_err().kind(), ErrorKind::Closed);
     });
 }
+
+#[test]
+fn a_large_command_does_not_wait_for_a_dead_leader() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        assert!(world.node(3).shard(2).unwrap().raft.is_leader());
+        world.cut_off(3);
+        let log = world.broker(1).topic("orders").unwrap().partition(0).unwrap();
+        for receipt in [(); 3].map(|()| log.append([Record::new(&vec![7; 900_000])])) {
+            receipt.await.unwrap();
+        }
+    });
+}
