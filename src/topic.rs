@@ -258,6 +258,8 @@ struct Inner {
     /// By number, up to the last partition that was used.
     /// A slot is locked while its partition is opened, so that the others do not wait.
     partitions: Mutex<Vec<Arc<Slot>>>,
+    /// Copies that a cluster has replaced. Records that were sent through them can still fail.
+    replaced: Mutex<Vec<Partition>>,
     /// Why no partition can be opened any more.
     gone: OnceLock<Error>,
 }
@@ -312,6 +314,7 @@ impl Topic {
             partition_count: AtomicU32::new(options.partitions),
             has_synced_names: AtomicBool::new(false),
             partitions: Mutex::default(),
+            replaced: Mutex::default(),
             gone: OnceLock::new(),
         };
         Ok(Self { inner: Arc::new(inner) })
@@ -543,7 +546,8 @@ impl Topic {
         let (closed, open): (Vec<_>, Vec<_>) = partitions.iter().partition(|partition| partition.is_closed());
         // The program may be about to close them. This waits for it.
         closed.into_iter().for_each(Partition::abandon);
-        open.into_iter().map(|partition| partition.close_here().map(drop)).fold(Ok(()), Result::and)
+        let earlier = self.inner.replaced.lock().iter().try_for_each(Partition::report_error);
+        open.into_iter().map(|partition| partition.close_here().map(drop)).fold(earlier, Result::and)
     }
 
     /// Fails if the topic was deleted or closed.

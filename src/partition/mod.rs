@@ -730,8 +730,13 @@ impl Partition {
             // The partition was opened by itself.
             lock.release();
         }
-        let first_error = inner.first_error.lock().unreported.take().or_else(|| inner.unflushed.lock().1.take());
-        result.and(first_error.map_or(Ok(true), Err))
+        result.and(self.report_error()).map(|()| true)
+    }
+
+    /// Returns the error of a record that nobody may have seen, once.
+    pub(crate) fn report_error(&self) -> Result<()> {
+        let inner = &*self.inner;
+        inner.first_error.lock().unreported.take().or_else(|| inner.unflushed.lock().1.take()).map_or(Ok(()), Err)
     }
 
     /// Lets all later calls fail, because the files will be removed.

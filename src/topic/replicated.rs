@@ -20,6 +20,7 @@ impl Topic {
         // The next topic of this name has its files in the same place. A deletion waits for this lock.
         self.check()?;
         let old = slot.take().inspect(Partition::abandon_silently);
+        self.inner.replaced.lock().extend(old.clone());
         let result = self.renew_files(partition, offset);
         // A waker may open the new copy.
         drop(slot);

@@ -1082,7 +1082,7 @@ fn all_shards_work_together_over_a_slow_link() {
 
 #[test]
 fn closing_reports_records_that_have_failed_before() {
-    for by_producer in [false, true] {
+    for (by_producer, is_replaced) in [(false, false), (true, false), (true, true)] {
         Runtime::with_seed(1).block_on(async {
             let world = World::with_orders().await;
             let (broker, record) = (world.broker(2), Record::new("42"));
@@ -1094,6 +1094,10 @@ fn closing_reports_records_that_have_failed_before() {
                 orders.partition(0).unwrap().append([record])
             });
             sleep(5000).await;
+            if is_replaced {
+                orders.renew_copy(0, 0).unwrap();
+                orders.renew_copy(1, 0).unwrap();
+            }
             assert_eq!(broker.close().unwrap_err().kind(), ErrorKind::OutcomeUnknown);
         });
     }
