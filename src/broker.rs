@@ -90,6 +90,7 @@ impl BrokerOptions {
         ///
         /// Each partition takes 20 KiB more for its metadata. To count their files, all partitions are opened together with the broker.
         /// Files that cannot be read are not counted. If the oldest file cannot be deleted, that of another partition is deleted.
+        /// Keep the `Broker`: when it is dropped, only the partitions count that your program still uses.
         ///
         #[doc = setter_example!()]
         /// let broker = Broker::options().disk_bytes_max(100_000).open_in_memory()?;
