@@ -1125,3 +1125,19 @@ fn a_broker_in_memory_stays_fast_when_its_files_grow() -> Result<()> {
     assert!(unsynced.max(synced) < 10 * small, "{small:?} in a small file, {unsynced:?} and {synced:?} in a large one");
     Ok(())
 }
+
+#[test]
+fn a_sync_that_panics_does_not_block_other_partitions() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let broker = Broker::options().maintenance(Maintenance::Manual).unsynced_bytes_max(64 << 10).open_in(disk.root())?;
+    let topic = broker.create_topic("t", TopicOptions::new().partitions(2))?;
+    let log = topic.partition(0)?;
+    log.append([Record::new("a")]).wait()?;
+    log.append_with(Durability::Written, [Record::new(&vec![7; 200_000])]).wait()?;
+    disk.on_sync(|| panic!("the disk of this test panics"));
+    thread::spawn(move || log.flush().wait()).join().unwrap_err();
+    disk.on_sync(|| {});
+    let (other, (sender, result)) = (topic.partition(1)?, std::sync::mpsc::channel());
+    thread::spawn(move || sender.send(other.append([Record::new("b")]).wait()));
+    result.recv_timeout(10 * SECOND).unwrap().map(drop)
+}

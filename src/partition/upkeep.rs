@@ -50,6 +50,18 @@ struct Unsynced {
     bytes: u64,
 }
 
+/// Bytes that count as unsynced until this is dropped, also by a panic in a [`File`] of the program.
+struct Syncing<'a> {
+    inner: &'a Inner,
+    bytes: u64,
+}
+
+impl Drop for Syncing<'_> {
+    fn drop(&mut self) {
+        self.inner.shared.unsynced_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
 /// The upkeep lock. Threads that wait for a sync are woken when it is released.
 pub(super) struct Turn<'a> {
     inner: &'a Inner,
@@ -270,19 +282,19 @@ impl Inner {
         // A file from an older backup may still have its first name. Only a sync changes that, and `rest` waits for it.
         let is_synced =
             upkeep.state.synced.is_some_and(|synced| synced.mark == mark) && tails.iter().all(|tail| tail.was_synced());
-        let mut left = bytes;
+        let mut left = Syncing { inner: self, bytes };
         let mut sync = |directory: &dyn Directory| {
             for segment in full.iter().filter(|segment| segment.synced() < segment.end() || !segment.was_synced()) {
                 segment.sync(directory)?;
                 // So that appends have to wait as late as possible.
-                let synced = u64::from(segment.end() - segment.synced()).min(left);
+                let synced = u64::from(segment.end() - segment.synced()).min(left.bytes);
                 self.shared.unsynced_bytes.fetch_sub(synced, Ordering::Relaxed);
-                left -= synced;
+                left.bytes -= synced;
             }
             active.sync(directory)
         };
         let result = if is_synced { Ok(()) } else { sync(&*self.directory) };
-        self.shared.unsynced_bytes.fetch_sub(left, Ordering::Relaxed);
+        drop(left);
         if is_synced || result.is_err() {
             return result.map_err(|error| self.fail(error));
         }
