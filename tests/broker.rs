@@ -1141,3 +1141,28 @@ fn a_sync_that_panics_does_not_block_other_partitions() -> Result<()> {
     thread::spawn(move || sender.send(other.append([Record::new("b")]).wait()));
     result.recv_timeout(10 * SECOND).unwrap().map(drop)
 }
+
+#[test]
+fn a_reader_is_woken_when_an_idle_partition_fails() -> Result<()> {
+    #[derive(Default)]
+    struct Woken(AtomicBool);
+    impl Wake for Woken {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+    let (disk, clock, woken) = (SimDisk::new(1), clock(), Arc::<Woken>::default());
+    let broker = open_with(&disk, &clock)?;
+    let log = broker.create_topic("t", TopicOptions::new())?.partition(0)?;
+    log.append([Record::new("a")]).wait()?;
+    for _ in 0..3 {
+        clock.advance(60 * SECOND);
+        broker.maintain();
+    }
+    assert!(!log.poll_readable(1, Durability::Durable, &woken.clone().into())?);
+    disk.inject(Fault::new(Operation::Write));
+    log.truncate(0).unwrap_err();
+    broker.maintain();
+    assert!(woken.0.load(Ordering::Relaxed));
+    Ok(())
+}

@@ -842,6 +842,8 @@ impl Inner {
     /// proves nothing.
     fn fail(&self, error: Error) -> Error {
         self.stop(error!(Poisoned, "the partition has to be reopened, because a write has failed: {error}"));
+        // This wakes the readers, which cannot be done under the caller's locks.
+        self.schedule(Duration::ZERO);
         error
     }
 
