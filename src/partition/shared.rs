@@ -78,7 +78,7 @@ pub(crate) struct Shared {
     partitions: Mutex<Vec<Weak<Inner>>>,
     /// The segments that are open for appends, and the files `state` that are kept open with them.
     open_files: AtomicUsize,
-    /// `open_files_max`, or less after the system has refused to open a file.
+    /// `open_files_max`. Less after the system has refused to open a file, and more while all open files are busy.
     open_files_max: AtomicUsize,
     /// The files that readers keep open from one call to the next.
     readers: Mutex<Vec<Weak<Place>>>,
@@ -165,7 +165,8 @@ impl Shared {
 
     /// Notes that segments were closed.
     pub(super) fn remove_files(&self, count: usize) {
-        self.open_files.fetch_sub(count, Relaxed);
+        let left = self.open_files.fetch_sub(count, Relaxed) - count;
+        self.open_files_max.fetch_min(self.limits.open_files_max.max(left + 1), Relaxed);
     }
 
     pub(super) fn lacks_files(&self) -> bool {
@@ -330,4 +331,25 @@ fn add_weak<T>(list: &Mutex<Vec<Weak<T>>>, value: &Arc<T>) {
         list.reserve(len + 1);
     }
     list.push(Arc::downgrade(value));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_of_open_files_returns_to_its_setting() -> Result<()> {
+        let mut options = SharedOptions::default();
+        options.limits.open_files_max = 10;
+        let shared = Shared::start(options, None)?;
+        // No partition can close these.
+        shared.add_files(20);
+        while shared.lacks_files() {
+            shared.make_room(Lack::File)?;
+        }
+        shared.remove_files(20);
+        shared.add_files(10);
+        assert!(shared.lacks_files());
+        Ok(())
+    }
 }
