@@ -57,8 +57,9 @@ pub(crate) enum Change {
     DeleteTopic { name: Arc<str>, topic_id: u128 },
     /// Stores offsets of groups, as `__consumer_offsets` has them. Without a value, what was committed is forgotten.
     ///
-    /// A member says in `removals` how often the members on its broker were removed. After one more time, the commit replaces no offset.
-    Commit { entries: Vec<(Vec<u8>, Option<Vec<u8>>)>, removals: Option<u64> },
+    /// A member says in `removals` how often the members on its broker were removed. After one more time, the commit is refused,
+    /// unless it `is_first`: the group had no offset for these partitions, and still has none.
+    Commit { entries: Vec<(Vec<u8>, Option<Vec<u8>>)>, removals: Option<u64>, is_first: bool },
     /// Says which members a group has on this broker.
     SetMembers { group: Arc<str>, members: Vec<GroupMember> },
     /// Gives up partitions for members on other brokers.

@@ -174,7 +174,7 @@ impl Table {
     }
 
     /// Notes the offset of one partition. `was_removed`: the member has lost its partitions since it has committed.
-    fn commit(&mut self, entry: &offsets::Entry, node: u64, was_removed: bool) -> Result<()> {
+    fn commit(&mut self, entry: &offsets::Entry, node: u64, was_removed: bool, is_first: bool) -> Result<()> {
         let invalid = |error: Error| Error::new(ErrorKind::InvalidInput, error.to_string());
         let (key, value) = entry;
         let (group, partition) = key_of(key).map_err(invalid)?;
@@ -182,7 +182,7 @@ impl Table {
             bail!(NotFound, "{partition} is gone: its topic was deleted");
         }
         // A first offset moves nothing back. Without it, the group could begin at a later end.
-        if was_removed && self.offsets.contains_key(key) {
+        if was_removed && (!is_first || self.offsets.contains_key(key)) {
             bail!(Fenced, "this broker did not answer for some time, so its member has lost {partition}");
         }
         if !self.groups.get(&group).is_none_or(|group| group.lets_commit(node, &partition)) {
@@ -260,10 +260,10 @@ impl Table {
                 self.groups.values_mut().for_each(|group| group.forget_topic(&row.name));
                 self.assign_all();
             }
-            Change::Commit { entries, removals } => {
+            Change::Commit { entries, removals, is_first } => {
                 let was_removed = removals.is_some_and(|removals| removals != self.removals_of(node));
                 // One that is refused does not hold up the others.
-                entries.iter().map(|entry| self.commit(entry, node, was_removed)).fold(Ok(()), Result::and)?;
+                entries.iter().map(|entry| self.commit(entry, node, was_removed, *is_first)).fold(Ok(()), Result::and)?;
             }
             Change::AgeGroups { millis, retention } => self.age_groups(*millis, *retention),
             Change::SetMembers { group, members } => {

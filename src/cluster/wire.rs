@@ -295,12 +295,12 @@ impl Wire for Change {
             Self::CreateTopic { name, settings } => to.kind(3).put(name).put(settings),
             Self::AlterTopic { name, seen, settings } => to.kind(4).put(name).put(seen).put(settings),
             Self::DeleteTopic { name, topic_id } => to.kind(5).put(name).put(topic_id),
-            Self::Commit { entries, removals } => {
+            Self::Commit { entries, removals, is_first } => {
                 to.kind(6).put(&(entries.len() as u32));
                 for (key, value) in entries {
                     to.bytes(key).put(&value.is_some()).bytes(value.as_deref().unwrap_or_default());
                 }
-                to.put(removals)
+                to.put(removals).put(is_first)
             }
             Self::SetMembers { group, members } => to.kind(7).put(group).list(members.iter()),
             Self::Release { group, partitions } => to.kind(8).put(group).list(partitions.iter()),
@@ -328,7 +328,7 @@ impl Wire for Change {
                     let value = from.bytes()?;
                     entries.push((key, has_value.then(|| value.to_vec())));
                 }
-                Self::Commit { entries, removals: from.get()? }
+                Self::Commit { entries, removals: from.get()?, is_first: from.get()? }
             }
             7 => Self::SetMembers { group: from.get()?, members: from.get()? },
             8 => Self::Release { group: from.get()?, partitions: from.get()? },

@@ -706,8 +706,11 @@ impl World {
 fn wrong_commands_stop_no_shard() {
     let key = [&[0, 1, 0, 1][..], b"g", &[0, 6], b"orders", &[0; 4]].concat();
     let value = [&[0, 4][..], &[0; 12], &[1], &[0; 8], &[1, 0, 16], &ORDERS.to_be_bytes()].concat();
-    let commit =
-        |key: &[u8], value: &[u8]| Change::Commit { entries: vec![(key.to_vec(), Some(value.to_vec()))], removals: None };
+    let commit = |key: &[u8], value: &[u8]| Change::Commit {
+        entries: vec![(key.to_vec(), Some(value.to_vec()))],
+        removals: None,
+        is_first: false,
+    };
     let age = || Change::AgeGroups { millis: u64::MAX - 1, retention: u64::MAX };
     let huge = Change::Append { topic_id: ORDERS, partition: 0, expected_end: None, batch: vec![0; 65 << 20] };
     let own = "__consumer_offsets";

@@ -29,7 +29,7 @@ fn changes() -> Vec<Change> {
         Change::CreateTopic { name: "orders".into(), settings: "settings".to_owned() },
         Change::AlterTopic { name: "orders".into(), seen: "old".to_owned(), settings: "new".to_owned() },
         Change::DeleteTopic { name: "orders".into(), topic_id: 1 },
-        Change::Commit { entries: vec![(vec![1], Some(vec![2])), (vec![3], None)], removals: Some(4) },
+        Change::Commit { entries: vec![(vec![1], Some(vec![2])), (vec![3], None)], removals: Some(4), is_first: true },
         Change::SetMembers { group: "billing".into(), members: vec![member] },
         Change::Release { group: "billing".into(), partitions: vec![partition] },
         Change::RemoveMembers { node: 7 },

@@ -85,9 +85,11 @@ impl OffsetLog {
         let change_of = |key: Key| Some((state.unstored.get(&key).filter(|_| key.1.is_some())?.change, key));
         let changes: Vec<_> = keys.into_iter().filter_map(change_of).collect();
         let entries = changes.iter().map(|(_, key)| (encode_key(key), self.value(state, key))).collect();
+        let is_first = changes.iter().all(|(_, key)| state.unstored[key].stored.is_none());
         let waiting = Arc::<Waiting>::default();
         let sending = Sending { offsets: self.clone(), changes, waiting: waiting.clone() };
-        replication.begin(Change::Commit { entries, removals: by_member.then_some(state.removals) }, Arc::new(sending))?;
+        replication
+            .begin(Change::Commit { entries, removals: by_member.then_some(state.removals), is_first }, Arc::new(sending))?;
         Ok(waiting)
     }
 

@@ -169,3 +169,21 @@ fn an_assigned_consumer_stores_its_start_after_an_outage() {
         assert_eq!(world.committed(), [Some(1); 2]);
     });
 }
+
+#[test]
+fn a_removed_member_does_not_bring_back_offsets_that_are_gone() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let mut old = world.member(2);
+        assert_eq!(poll([&mut old]).await, [2]);
+        old.commit().await.unwrap();
+        world.hold_back(true);
+        let (late, forget) = (old.commit(), Change::AgeGroups { millis: 0, retention: 0 });
+        for change in [Change::RemoveMembers { node: world.node(2).id }, forget] {
+            world.node(1).change(change).await.unwrap();
+        }
+        world.hold_back(false);
+        assert_eq!(late.await.unwrap_err().kind(), ErrorKind::Fenced);
+        assert_eq!(world.committed(), [None; 2]);
+    });
+}
