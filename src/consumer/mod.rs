@@ -74,9 +74,9 @@ pub struct Consumer {
     /// The same for commits of where the group begins.
     #[cfg(feature = "cluster")]
     start_commits: Vec<Receipt<()>>,
-    /// The last commit of any kind, and those that were not done when it was sent.
+    /// The last commit for each partition, automatic or not.
     #[cfg(feature = "cluster")]
-    sent_commits: parking_lot::Mutex<VecDeque<Receipt<()>>>,
+    last_commits: parking_lot::Mutex<BTreeMap<TopicPartition, replicated::LastCommit>>,
     /// The timer wakes this consumer at this time, or has done so.
     alarm: Duration,
 }
@@ -748,7 +748,7 @@ impl Consumer {
     pub fn close(mut self) -> Result<()> {
         self.options.broker.check_process()?;
         #[cfg(feature = "cluster")]
-        self.forget_refused_commits();
+        self.forget_lost_commits();
         // What was lost since the last poll can neither be committed nor given up.
         let lost = self.follow_group(false);
         #[cfg(feature = "cluster")]

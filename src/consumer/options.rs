@@ -542,7 +542,7 @@ impl ConsumerOptions {
             #[cfg(feature = "cluster")]
             start_commits: Vec::new(),
             #[cfg(feature = "cluster")]
-            sent_commits: Mutex::default(),
+            last_commits: Mutex::default(),
             alarm: Duration::ZERO,
         };
         for partition in std::mem::take(&mut consumer.options.assigned) {

@@ -3,29 +3,39 @@
 use super::*;
 use crate::group::offsets::Commit;
 
+/// An offset, and its receipt or why it could not be sent.
+pub(super) type LastCommit = (Committed, Result<Receipt<()>>);
+
 impl Consumer {
     /// Sends offsets to the other brokers. The caller has the lock of the group.
     pub(super) fn send_commit(&self, group: &Group, commits: Vec<Commit>) -> Result<Receipt<()>> {
+        let offsets: Vec<_> = commits.iter().map(|(partition, committed, _)| (partition.clone(), committed.clone())).collect();
         let waiting = group.offsets.commit_on_all(&group.name, commits, self.sleeper.member.get().is_some());
         let receipt = || waiting.clone().map(|waiting| Receipt::pending(waiting, 0));
-        let mut sent = self.sent_commits.lock();
-        // They get their results in order.
-        while sent.front().is_some_and(|earlier| !matches!(earlier.finish(Some(Waker::noop())), Ok(None))) {
-            sent.pop_front();
-        }
-        sent.push_back(receipt().unwrap_or_else(|error| Receipt::done(Err(error))));
+        self.last_commits.lock().extend(offsets.into_iter().map(|(partition, offset)| (partition, (offset, receipt()))));
         receipt()
     }
 
-    /// Forgets commits that were refused because a partition is lost. Nobody could store them any more.
-    pub(super) fn forget_refused_commits(&mut self) {
-        let is_refused = |error: Error| [ErrorKind::Fenced, ErrorKind::NotFound].contains(&error.kind());
-        self.sent_commits.get_mut().retain(|receipt| !receipt.finish(Some(Waker::noop())).is_err_and(is_refused));
+    /// Forgets commits that have failed for partitions that are lost. Nobody could store them any more.
+    pub(super) fn forget_lost_commits(&self) {
+        self.last_commits.lock().retain(|partition, (_, receipt)| {
+            let is_lost =
+                |error: Error| [ErrorKind::Fenced, ErrorKind::NotFound].contains(&error.kind()) || self.find(partition).is_err();
+            !receipt.as_ref().is_ok_and(|receipt| receipt.finish(Some(Waker::noop())).is_err_and(is_lost))
+        });
     }
 
-    /// Blocks until all commits are done. Returns the first error.
+    /// Blocks until all commits are done. Fails if the last one of a partition is not stored.
     pub(super) fn wait_for_commits(&mut self) -> Result<()> {
-        self.sent_commits.get_mut().drain(..).map(Receipt::wait).fold(Ok(()), Result::and)
+        let Some(group) = &self.group else { return Ok(()) };
+        // One that fails also has its place in `last_commits`.
+        self.start_commits.drain(..).for_each(|receipt| drop(receipt.wait()));
+        let wait = |(partition, (last, receipt)): (TopicPartition, LastCommit)| match receipt?.wait() {
+            // It has arrived after all, or was sent again.
+            Err(_) if group.offsets.stored(&group.name, &partition) == Some(last) => Ok(()),
+            result => result,
+        };
+        std::mem::take(self.last_commits.get_mut()).into_iter().map(wait).fold(Ok(()), Result::and)
     }
 
     /// Commits automatically. Also returns the error of an earlier commit.
@@ -63,7 +73,10 @@ impl Consumer {
             matches!(result, Ok(None))
         });
         if let Some(group) = self.group.as_ref().filter(|_| has_failed) {
+            // This must not hide that a later commit has failed.
+            let mut earlier = std::mem::take(self.last_commits.get_mut());
             let receipt = self.commit_offsets(self.partitions.iter().filter_map(|assigned| assigned.lacking_start(group)));
+            self.last_commits.get_mut().append(&mut earlier);
             self.watch_start(receipt);
         }
     }

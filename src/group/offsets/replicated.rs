@@ -60,6 +60,15 @@ impl OffsetLog {
         self.state.lock().removals = removals;
     }
 
+    /// What all brokers have of a group, without commits that are on their way.
+    pub(crate) fn stored(&self, group: &Arc<str>, partition: &TopicPartition) -> Option<Committed> {
+        let state = self.state.lock();
+        match state.unstored.get(&(group.clone(), Some(partition.clone()))) {
+            Some(unstored) => unstored.stored.clone(),
+            None => state.groups.get(group)?.offsets.get(partition).cloned(),
+        }
+    }
+
     /// Notes offsets of a group, and sends them to the other brokers.
     pub(crate) fn commit_on_all(
         self: &Arc<Self>,

@@ -187,3 +187,18 @@ fn a_removed_member_does_not_bring_back_offsets_that_are_gone() {
         assert_eq!(world.committed(), [None; 2]);
     });
 }
+
+#[test]
+fn closing_says_whether_a_commit_that_has_failed_is_stored() {
+    for is_stored in [false, true] {
+        Runtime::with_seed(1).block_on(async {
+            let world = World::with_orders().await;
+            let consumer = world.broker(2).consumer().group("workers").assign([("orders", 0), ("orders", 1)]).build().unwrap();
+            world.hold_back(true);
+            consumer.commit_offsets([(("orders", 0), 0)]).await.unwrap_err();
+            world.hold_back(false);
+            if is_stored { world.assigned(2).commit() } else { consumer.commit_offsets([(("orders", 1), 0)]) }.await.unwrap();
+            assert_eq!(consumer.close().is_ok(), is_stored);
+        });
+    }
+}
