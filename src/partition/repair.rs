@@ -286,13 +286,17 @@ impl Survey<'_> {
         }
         let (len, no_topic) = (segment.file_len()?, TopicPartition::default());
         let mut frames = Frames::new(HEADER_LEN);
+        let mut last_end = segment.name().is_complete().then(|| segment.name().order().1);
         while let Some(frame) = frames.find(segment, len)? {
             let (base_offset, next_offset) = (frames.batch().base_offset(), frames.batch().next_offset());
+            // The log can start inside a batch.
+            let follows_deleted = last_end.replace(next_offset) == Some(base_offset) && base_offset < self.start;
+            let is_expected = base_offset == self.next_offset || follows_deleted;
             if next_offset <= self.next_offset || next_offset > limit {
                 // The records are deleted, or behind the end.
                 continue;
             }
-            if !segment.has_header && base_offset != self.next_offset && self.is_misplaced(segment, &frames, len)? {
+            if !segment.has_header && !is_expected && self.is_misplaced(segment, &frames, len)? {
                 continue;
             }
             if base_offset < self.next_offset && self.copy.as_ref().is_some_and(|copy| copy.segment.is_some()) {
@@ -794,6 +798,23 @@ mod tests {
         assert_eq!(options().open_with(disk.root(), None)?.verify()?.len(), 1);
         let lost = repair(disk.root(), SimDisk::new(2).root())?;
         assert_eq!((lost.len(), &lost[0]), (1, &(149..150)));
+        Ok(())
+    }
+
+    #[test]
+    fn a_batch_that_is_partly_deleted_needs_no_good_one_behind_it() -> Result<()> {
+        for index in [0, 2] {
+            let (disk, start) = (SimDisk::new(1), 2 * index + 1);
+            let log = options().open_in(disk.root())?;
+            (0..100).for_each(|_| drop(log.append([Record::new("x"); 2])));
+            log.delete_records(start)?;
+            log.close()?;
+            // The header, and the offset of the next batch. Each has 8 bytes more than one with a single record.
+            for position in [0, position(index + 1) + 8 * (index + 1) + 1] {
+                disk.flip_bit(format!("/{}", Name::Complete(0)), position, 0)?;
+            }
+            assert_eq!(repaired(&disk)?.0, [start + 1, start + 2]);
+        }
         Ok(())
     }
 }
