@@ -10,7 +10,7 @@
 
 use crate::disk::{Directory, FILE_LEN_MAX, File, Reservation, Window};
 use crate::error::unless;
-use crate::record::{BATCH_HEADER_LEN, BatchRef, Checksums, Entry, FRAME_ALIGN, FRAME_LEN, Records, Timestamp, TopicPartition};
+use crate::record::{BATCH_HEADER_LEN, BatchRef, Chain, Entry, FRAME_ALIGN, FRAME_LEN, Records, Timestamp, TopicPartition};
 use crate::schedule::{Maintenance, Schedule, Work};
 use crate::{Error, ErrorKind, Result};
 use parking_lot::{Mutex, RwLock};
@@ -804,7 +804,7 @@ impl Frame {
 pub(crate) struct Frames {
     /// Where the next frame begins.
     pub(crate) position: u32,
-    /// Bytes of the file from `buffer_start` on.
+    /// Bytes of the file from `buffer_start` on. Frames before `position` may be overwritten.
     buffer: Arc<Vec<u8>>,
     buffer_start: u32,
     /// Where the frame of the current batch lies in the buffer.
@@ -877,39 +877,47 @@ impl Frames {
                 break;
             }
         }
-        let mut entries = Vec::with_capacity(self.count_before);
+        let (mut entries, first, first_end) =
+            (Vec::with_capacity(self.count_before), self.batch_position(), self.batch().next_offset());
         self.batch().decode(&self.buffer, self.current, &mut entries)?;
-        let next_offset = self.decode_following(segment, offsets.end, &mut entries);
+        let mut next_offset = offsets.end;
+        if first_end > offsets.end {
+            // A later call may want the rest of the batch.
+            self.position = first;
+        } else if first_end < offsets.end {
+            let mut chain = Chain::default();
+            next_offset = self.decode_following(segment, offsets.end, &mut entries, &mut chain);
+            if !chain.is_good(&self.buffer) {
+                // It is not known which batch is damaged, and their frames are gone. The first half may be good.
+                *self = Self::new(first);
+                return self.records(segment, offsets.start..first_end.midpoint(next_offset), id);
+            }
+        }
         self.count_before = entries.len();
-        Ok(Some(Records::new(id, &self.buffer, entries, offsets.start..next_offset.min(offsets.end))))
+        Ok(Some(Records::new(id, &self.buffer, entries, offsets.start..next_offset)))
     }
 
-    /// Decodes the batches that follow on the current one in the buffer and begin before the offset `until`. Returns the offset behind them.
+    /// Decodes the batches that follow on the current one in the buffer, up to the offset `until`. Returns the offset behind them.
     ///
-    /// It stops before a batch that is damaged or wrong. So the good ones come first, and a later read finds the error.
+    /// They are added to `chain`, which overwrites their frames, and says whether their checksums are good. This stops before a batch that is
+    /// wrong in another way. So the good ones come first, and a later read finds the error.
     #[inline(never)]
-    fn decode_following(&mut self, segment: &Segment, until: u64, entries: &mut Vec<Entry>) -> u64 {
-        let (buffer, start) = (&self.buffer[..], self.buffer_start);
-        let (mut last, mut at, mut next_offset) = (self.current, (self.position - start) as usize, self.batch().next_offset());
-        let (mut checksums, first) = (Checksums::new(buffer.len().saturating_sub(at)), entries.len());
-        while next_offset < until
-            && let Some(bytes) = buffer.get(at..)
+    fn decode_following(&mut self, segment: &Segment, until: u64, entries: &mut Vec<Entry>, chain: &mut Chain) -> u64 {
+        let (start, mut next_offset) = (self.buffer_start, self.batch().next_offset());
+        // Records share the buffer only if the last call has left some of its batches.
+        let (buffer, mut at) = (&mut Arc::make_mut(&mut self.buffer)[..], (self.position - start) as usize);
+        while let Some(bytes) = buffer.get(at..)
             && let Some(frame) = Frame::get(bytes, segment, start + at as u32)
             && let Some(batch) = bytes.get(FRAME_LEN..frame.framed_len()).and_then(BatchRef::unverified)
             && batch.base_offset() == next_offset
+            && let batch_end = batch.next_offset()
+            && batch_end <= until
             && batch.decode(buffer, at, entries).is_ok()
         {
-            checksums.add(batch);
-            (last, next_offset) = (at, batch.next_offset());
-            at = align((at + FRAME_LEN + batch.bytes.len()) as u32) as usize;
+            chain.add(buffer, at..at + frame.framed_len());
+            (at, next_offset) = (align((at + frame.framed_len()) as u32) as usize, batch_end);
         }
-        if !checksums.are_good() {
-            // It is not known which one is damaged. The first half may be good.
-            entries.truncate(first);
-            return self.decode_following(segment, self.batch().next_offset().midpoint(next_offset.min(until)), entries);
-        }
-        // A later call may want the rest of the last batch.
-        self.position = start + if next_offset > until { last } else { at } as u32;
+        self.position = start + at as u32;
         next_offset
     }
 
@@ -968,7 +976,8 @@ impl Frames {
 }
 
 fn align(position: u32) -> u32 {
-    position.next_multiple_of(FRAME_ALIGN as u32)
+    // No file is so long that this overflows. `next_multiple_of` does not know that, and takes longer.
+    (position + FRAME_ALIGN as u32 - 1) & !(FRAME_ALIGN as u32 - 1)
 }
 
 pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {

@@ -1206,12 +1206,12 @@ fn a_lookup_uses_the_index_of_a_complete_segment_unless_it_is_damaged() -> annal
     Ok(())
 }
 
-/// A reader verifies small batches together, 16 KiB at a time, and large ones by themselves.
+/// A reader verifies the batches of one read together. Their lengths here need each amount of padding.
 #[test]
 fn a_reader_finds_damage_in_each_of_many_batches() {
     let disk = SimDisk::new(1);
     let log = Partition::options().maintenance(Maintenance::Manual).open_in(disk.root()).unwrap();
-    let values: Vec<_> = (0..60).map(|number| vec![0x80 + number as u8; [9, 300, 1978, 1979, 1000][number % 5]]).collect();
+    let values: Vec<_> = (0..60).map(|number| vec![0x80 + number as u8; [9, 300, 2000][number % 3] + number % 8]).collect();
     values.iter().for_each(|value| drop(log.append([Record::new(value)])));
     assert_eq!(log.read(0).next().unwrap().unwrap().len(), values.len());
     let (mut file, mut position) = (vec![0; 128 << 10], 0);
@@ -1224,5 +1224,24 @@ fn a_reader_finds_damage_in_each_of_many_batches() {
         assert!(results.iter().flatten().flatten().map(|record| record.value()).eq(&values[..offset]));
         assert!(results.len() <= 6, "each read brings half of the good batches that are left");
         disk.flip_bit("/tail-1", position as u64 + 4, 0).unwrap();
+    }
+}
+
+/// A reader overwrites the frames that it has passed. That must touch neither the records that the program has, nor the batches that are left.
+#[test]
+fn a_reader_goes_on_wherever_it_has_stopped() {
+    let disk = SimDisk::new(1);
+    let log = Partition::options().maintenance(Maintenance::Manual).open_in(disk.root()).unwrap();
+    let values: Vec<_> = (0..60).map(|number| vec![number; number.into()]).collect();
+    values.chunks(3).for_each(|batch| assert!(log.append(batch.iter().map(Record::new)).wait().is_ok()));
+    for step in 1..20 {
+        let (mut reader, mut kept, reads_before) = (log.read(0), Vec::new(), disk.count(Operation::Read));
+        for until in (step..60 + step).step_by(step as usize) {
+            reader = reader.until(until);
+            kept.extend(reader.by_ref().map(Result::unwrap));
+            assert_eq!(reader.next_offset(), until.min(60));
+        }
+        assert!(kept.iter().flatten().map(|record| record.value()).eq(&values), "steps of {step}");
+        assert!(disk.count(Operation::Read) - reads_before <= 60_u64.div_ceil(step), "a good batch was taken for damage");
     }
 }

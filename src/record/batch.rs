@@ -21,12 +21,8 @@ pub(crate) const FRAME_ALIGN: usize = 8;
 pub(crate) const BATCH_HEADER_LEN: usize = 61;
 /// A thread keeps the memory of a batch that it has stored, up to this size.
 const SPARE_LEN_MAX: usize = 64 << 10;
-/// [`Checksums`] copies batches up to this length. For longer ones, the copy takes more time than it saves.
-const SMALL_BATCH_LEN: usize = 2 << 10;
-/// So many bytes of copies stay in the fastest cache of the processor.
-const CHAIN_LEN_MAX: usize = 16 << 10;
-/// The four bytes whose CRC-32C is 0, as a little-endian number.
-const RESTART: u32 = 0x9be0_9bab;
+/// The four bytes that bring a CRC-32C from the state 0 to the state in which it begins.
+const RESTART: [u8; 4] = [0x54, 0x64, 0x1f, 0x64];
 
 // Where the fields of a batch begin. All are big-endian.
 pub(super) const LENGTH: usize = 8;
@@ -435,7 +431,7 @@ impl<'a> BatchRef<'a> {
         Self::unverified(bytes).filter(|batch| batch.crc() == checksum(bytes))
     }
 
-    /// Like [`BatchRef::verify`], but the caller has to give the batch to [`Checksums`].
+    /// Like [`BatchRef::verify`], but the caller has to give the batch to a [`Chain`].
     #[inline(always)]
     pub(crate) fn unverified(bytes: &'a [u8]) -> Option<Self> {
         let header = bytes.first_chunk::<BATCH_HEADER_LEN>()?;
@@ -589,53 +585,45 @@ impl<'a> BatchRef<'a> {
     }
 }
 
-/// Verifies the checksums of many batches together. Small ones are copied into a chain, because one long CRC is much faster than many
-/// short ones.
+/// Verifies batches that follow each other in a buffer by one long CRC, which is much faster than many short ones.
 ///
-/// A CRC that has read some bytes and then their checksum is always in the same state. With [`RESTART`] mixed into the checksum, this is the
-/// state in which it began. So a chain of good batches has the CRC of no bytes, which is 0. Good batches never make a wrong state right
-/// again, so damage in one batch is found as surely as by its own checksum.
-pub(crate) struct Checksums {
-    /// Up to `len`: the bytes that the checksum of a batch covers, then this checksum, and so on.
-    chain: Vec<u8>,
-    len: usize,
-    /// A batch that is not in the chain has a wrong checksum.
-    is_wrong: bool,
+/// It overwrites what lies between the bytes that their checksums cover:
+///
+/// ```text
+///     covered | padding, frame, offset ... checksum | covered | ...      as it was read
+///     covered | !checksum, zeros,           RESTART | covered | ...      as a chain
+/// ```
+///
+/// After a good batch, the inverted checksum brings the CRC to the state 0, and zeros keep it there. So the CRC begins anew for the next
+/// batch, and that of the chain is the checksum of the last one. Good batches never make a wrong state right again, so damage in one batch
+/// is found as surely as by its own checksum.
+#[derive(Default)]
+pub(crate) struct Chain {
+    covered: Range<usize>,
+    last_crc: u32,
 }
 
-impl Checksums {
-    /// For batches that have at most `len` bytes together.
-    pub(crate) fn new(len: usize) -> Self {
-        Self { chain: Vec::with_capacity(len.min(CHAIN_LEN_MAX)), len: 0, is_wrong: false }
-    }
-
+impl Chain {
+    /// Adds the next batch, which has this place in `buffer`, with its frame. Afterwards only its records can be read.
     #[inline(always)]
-    pub(crate) fn add(&mut self, batch: BatchRef<'_>) {
-        if batch.bytes.len() > SMALL_BATCH_LEN {
-            self.is_wrong |= batch.crc() != checksum(batch.bytes);
-            return;
+    pub(crate) fn add(&mut self, buffer: &mut [u8], framed: Range<usize>) {
+        let start = framed.start + FRAME_LEN + ATTRIBUTES;
+        let head: &mut [u8; FRAME_LEN + ATTRIBUTES] = buffer[..start].last_chunk_mut().expect("a batch has a header");
+        let crc = u32::from_be_bytes(field(head, FRAME_LEN + CRC));
+        if self.covered.is_empty() {
+            self.covered.start = start;
+        } else {
+            head.fill(0);
+            put(head, FRAME_LEN + CRC, RESTART);
+            // With four zeros, this also covers the padding.
+            put(buffer, self.covered.end, u64::from(!self.last_crc).to_le_bytes());
         }
-        if self.len + batch.bytes.len() > self.chain.len() {
-            self.begin_chain();
-        }
-        let (covered, to) = (&batch.bytes[ATTRIBUTES..], &mut self.chain[self.len..self.len + batch.bytes.len()]);
-        self.len += covered.len() + 4;
-        put(to, covered.len(), (batch.crc() ^ RESTART).to_le_bytes());
-        to[..covered.len()].copy_from_slice(covered);
-    }
-
-    #[cold]
-    #[inline(never)]
-    fn begin_chain(&mut self) {
-        (self.is_wrong, self.len) = (!self.are_good(), 0);
-        // Only now, because a read without small batches needs no chain.
-        self.chain.resize(self.chain.capacity(), 0);
+        (self.covered.end, self.last_crc) = (framed.end, crc);
     }
 
     /// Whether all batches that were added have a good checksum.
-    #[cold]
-    pub(crate) fn are_good(&self) -> bool {
-        !self.is_wrong && crc32c(&self.chain[..self.len]) == 0
+    pub(crate) fn is_good(&self, buffer: &[u8]) -> bool {
+        crc32c(&buffer[self.covered.clone()]) == self.last_crc
     }
 }
 

@@ -12,7 +12,7 @@ pub use crate::clock::Timestamp;
 pub use batch::Batch;
 #[cfg(feature = "cluster")]
 pub(crate) use batch::place;
-pub(crate) use batch::{BATCH_HEADER_LEN, BatchRef, Checksums, FRAME_ALIGN, FRAME_LEN, empty_batch};
+pub(crate) use batch::{BATCH_HEADER_LEN, BatchRef, Chain, FRAME_ALIGN, FRAME_LEN, empty_batch};
 pub(crate) use decode::Entry;
 
 use crate::Result;
