@@ -902,7 +902,7 @@ impl Inner {
             let opened = Segment::open(self.open_file(name)?, name)?;
             Ok(known.iter().find(|segment| !is_writer && segment.follow(&opened)).cloned().unwrap_or(opened))
         };
-        let mut plan = Plan::make(&upkeep.state, is_writer, open)?;
+        let mut plan = Plan::make(&upkeep.state, is_writer, &open)?;
         if is_writer {
             plan.carry_out(&*self.directory, &mut upkeep.state)?;
         }

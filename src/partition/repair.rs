@@ -163,7 +163,7 @@ impl Inner {
                 return Ok(());
             }
             let open = |name| Segment::open(self.open_file(name)?, name);
-            Plan::list(&StateFile::read(self.directory.clone())?, open)?.check_merged(open)
+            Plan::list(&StateFile::read(self.directory.clone())?, &open)?.check_merged(&open)
         });
         for error in known.into_iter().chain(merged.err()).chain(errors) {
             match error.kind() {
