@@ -1238,10 +1238,13 @@ fn a_reader_goes_on_wherever_it_has_stopped() {
         let (mut reader, mut kept, reads_before) = (log.read(0), Vec::new(), disk.count(Operation::Read));
         for until in (step..60 + step).step_by(step as usize) {
             reader = reader.until(until);
-            kept.extend(reader.by_ref().map(Result::unwrap));
+            // A reader that has returned `None` would forget its buffer.
+            while reader.next_offset() < until.min(60) {
+                kept.push(reader.next().unwrap().unwrap());
+            }
             assert_eq!(reader.next_offset(), until.min(60));
         }
         assert!(kept.iter().flatten().map(|record| record.value()).eq(&values), "steps of {step}");
-        assert!(disk.count(Operation::Read) - reads_before <= 60_u64.div_ceil(step), "a good batch was taken for damage");
+        assert_eq!(disk.count(Operation::Read) - reads_before, 1, "a good batch was taken for damage");
     }
 }
