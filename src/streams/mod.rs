@@ -423,7 +423,7 @@ impl<'f, S: State> Process<'f, S> {
                 Ok(records) => records,
                 Err(error) => return tasks.save().map(|()| Err(error)),
             };
-            tasks.handle(records.iter(), &mut self.steps)?;
+            tasks.handle(&records, consumer, &mut self.steps)?;
             if records.is_empty() || clock.now() >= self.checkpoint_due {
                 tasks.save()?;
                 // This only shows how far the process is. If it is lost, the checkpoints count.

@@ -17,9 +17,9 @@ use super::{OnTime, Steps, checkpoint_segment_bytes};
 use crate::error::unless;
 use crate::partition::Partition;
 use crate::receipt::Appended;
-use crate::record::{Batch, Header, Record, RecordRef, Timestamp, TopicPartition};
+use crate::record::{Batch, Header, Record, RecordRef, Records, Timestamp, TopicPartition};
 use crate::topic::Topic;
-use crate::{Broker, Error, ErrorKind, Rebalance, Result};
+use crate::{Broker, Consumer, Error, ErrorKind, Rebalance, Result};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::{self, Write};
 use std::ops::Range;
@@ -96,9 +96,9 @@ impl<S: State> Tasks<S> {
         Ok(())
     }
 
-    /// Calls the functions for records.
-    pub(super) fn handle<'r>(&mut self, records: impl Iterator<Item = RecordRef<'r>>, steps: &mut Steps<'_, S>) -> Result<()> {
-        let mut records = records.peekable();
+    /// Calls the functions for the records that `consumer` has just returned.
+    pub(super) fn handle(&mut self, records: &Records, consumer: &Consumer, steps: &mut Steps<'_, S>) -> Result<()> {
+        let mut records = records.iter().peekable();
         let mut partitions = BTreeSet::new();
         while let Some(first) = records.peek() {
             let place = first.topic_partition();
@@ -126,8 +126,12 @@ impl<S: State> Tasks<S> {
             task.is_changed = true;
         }
         for partition in partitions {
-            // If all inputs are at their ends, nothing earlier is left.
             let task = self.tasks.get_mut(&partition).expect("it was used above");
+            for (topic, input) in &mut task.inputs {
+                // A log can end with offsets that have no records, for example after a repair. Time must not wait for them.
+                input.next = input.next.max(consumer.position((&**topic, partition)).unwrap_or(0));
+            }
+            // If all inputs are at their ends, nothing earlier is left.
             let nothing = TopicPartition { topic: "".into(), partition };
             if let Some(last) = task.inputs.values().filter_map(|input| input.time).max()
                 && task.time_of_others(&self.inputs, &nothing)? > last

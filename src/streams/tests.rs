@@ -339,6 +339,26 @@ fn windows_wait_for_all_inputs() {
     assert_eq!(values(&output), ["5005"; 10]);
 }
 
+/// Here a compaction and a truncation leave such offsets. So does the repair of a last batch.
+#[test]
+fn windows_do_not_wait_for_offsets_without_records() -> Result<()> {
+    let (hour, broker) = (Duration::from_secs(3600), Broker::options().maintenance(crate::Maintenance::Manual).open_in_memory()?);
+    let options = TopicOptions::new().segment_bytes_max(4096).compaction(crate::Compaction::ByKey(hour));
+    let table = broker.create_topic("table", options)?.partition(0)?;
+    for key in ["a", "b", "b", "c"] {
+        table.append([Record::new(&[0; 3000]).key(key).timestamp(at(0))]).wait()?;
+    }
+    table.maintain()?;
+    assert_eq!((table.truncate(2)?, table.last_record()?.unwrap().last().unwrap().offset()), (2, 0));
+    let (stream, output) = (topic(&broker, "stream", 1), topic(&broker, "out", 1));
+    let process = broker.process("p").from(["stream", "table"]).build(|count: &mut u64, _, _| *count += 1)?;
+    let mut process = process.on_time(hour, |_, _, now, output| output.send("out", &Record::new(&millis_of(now).to_string())));
+    feed(&mut process, &stream, &[("a", 0)]);
+    feed(&mut process, &stream, &[("a", 3600)]);
+    assert_eq!(values(&output), ["0", "3600000"]);
+    Ok(())
+}
+
 /// The inputs are read in the order of their names, and the first one is much later.
 #[test]
 fn windows_wait_also_for_inputs_that_were_not_read_yet() {
