@@ -653,6 +653,14 @@ impl Segment {
         Ok(self.find(|entry| entry.offset <= offset)?.map_or(HEADER_LEN, |entry| entry.position))
     }
 
+    /// Where reading can end in order to find all offsets before `offset`, as far as the index in memory tells.
+    fn position_behind(&self, offset: u64) -> Option<u32> {
+        let index = self.index.read();
+        let (entries, _) = index.entries.as_chunks();
+        let behind = entries.get(entries.partition_point(|entry| IndexEntry::get(entry).offset < offset))?;
+        Some(IndexEntry::get(behind).position)
+    }
+
     /// An offset such that no record before it has this timestamp or a later one.
     pub(crate) fn offset_before(&self, timestamp: Timestamp) -> Result<u64> {
         Ok(self.find(|entry| entry.max_timestamp < timestamp)?.map_or(self.base_offset, |entry| entry.offset))
@@ -811,11 +819,13 @@ pub(crate) struct Frames {
     current: usize,
     /// The count of records that the last read has brought. The next one is likely to bring as many.
     count_before: usize,
+    /// Nothing is read ahead behind this position. So a few records take little time and memory.
+    wanted_end: Option<u32>,
 }
 
 impl Frames {
     pub(crate) fn new(position: u32) -> Self {
-        Self { position, buffer: Arc::default(), buffer_start: 0, current: 0, count_before: 0 }
+        Self { position, buffer: Arc::default(), buffer_start: 0, current: 0, count_before: 0, wanted_end: None }
     }
 
     /// Goes to the next batch. Returns `None` if there is no good one here, or if it does not end before `end`.
@@ -867,6 +877,7 @@ impl Frames {
     /// Returns `None` if the segment has no good batch for them here.
     pub(crate) fn records(&mut self, segment: &Segment, offsets: Range<u64>, id: &TopicPartition) -> Result<Option<Records>> {
         let end = segment.end();
+        self.wanted_end = (offsets.end < segment.next_offset()).then(|| segment.position_behind(offsets.end)).flatten();
         loop {
             let position = self.position;
             if position >= end || self.next(segment, end)?.is_none() || self.batch().base_offset() > offsets.start {
@@ -955,7 +966,8 @@ impl Frames {
 
     #[cold]
     fn read(&mut self, segment: &Segment, least: usize, end: u32) -> Result<()> {
-        let len = least.max(READ_LEN).min(end.saturating_sub(self.position) as usize);
+        let wanted = self.wanted_end.and_then(|end| end.checked_sub(self.position)).map_or(READ_LEN, |len| len as usize);
+        let len = least.max(wanted.min(READ_LEN)).min(end.saturating_sub(self.position) as usize);
         // Records that were read share the buffer, as long as the user keeps them.
         if Arc::get_mut(&mut self.buffer).is_none_or(|buffer| buffer.len() < len) {
             self.buffer = Arc::new(vec![0; len]);
@@ -992,6 +1004,7 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
 mod tests {
     use super::*;
     use crate::disk::SimDisk;
+    use crate::record::{Batch, Record, TimestampSource};
 
     /// The background thread may come late.
     #[test]
@@ -1004,6 +1017,25 @@ mod tests {
         segment.seal()?;
         segment.clone().run();
         assert!(segment.read_sealed()?);
+        Ok(())
+    }
+
+    /// The records keep the buffer as long as the program keeps them.
+    #[test]
+    fn a_read_of_few_records_takes_little_memory() -> Result<()> {
+        let (segment, mut batch) = (Segment::create(&*SimDisk::new(1).root(), None)?.start(None, 0, 1)?, Batch::new());
+        for offset in 0..2000 {
+            batch.push(&Record::new(&[7; 100]));
+            batch.finish(Timestamp::default(), TimestampSource::Producer)?;
+            segment.append(&mut Window::default(), batch.framed(offset), 0)?;
+            batch.clear();
+        }
+        for offset in 0..1990 {
+            let mut frames = Frames::new(segment.position_of(offset)?);
+            let records = frames.records(&segment, offset..offset + 10, &TopicPartition::default())?.expect("they are good");
+            assert!(records.iter().map(|record| record.offset()).eq(offset..offset + 10));
+            assert!(frames.buffer.len() <= 3 * INDEX_STEP as usize, "{} bytes for offset {offset}", frames.buffer.len());
+        }
         Ok(())
     }
 }

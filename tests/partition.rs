@@ -1222,7 +1222,7 @@ fn a_reader_finds_damage_in_each_of_many_batches() {
         let mut results: Vec<_> = log.read(0).collect();
         assert_kind(ErrorKind::Corrupt, results.pop().unwrap());
         assert!(results.iter().flatten().flatten().map(|record| record.value()).eq(&values[..offset]));
-        assert!(results.len() <= 6, "each read brings half of the good batches that are left");
+        assert!(results.len() <= 12, "two reads bring half of the good batches that are left");
         disk.flip_bit("/tail-1", position as u64 + 4, 0).unwrap();
     }
 }
