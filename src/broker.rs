@@ -275,12 +275,7 @@ impl BrokerOptions {
         };
         let broker = Broker { inner: Arc::new(inner) };
         if broker.inner.shared.limits_space() && !broker.is_read_only() {
-            // The limit counts what all partitions have, and may delete the oldest records of any.
-            for name in broker.topics()? {
-                // Whoever uses a damaged topic or partition gets the error.
-                let Ok(topic) = broker.find_topic(&name) else { continue };
-                (0..topic.partition_count()).for_each(|partition| drop(topic.partition_here(partition)));
-            }
+            broker.topics()?.iter().for_each(|name| broker.count_space(name));
             let _ = broker.offsets_partition(false);
         }
         if let Some(peers) = self.peers {
@@ -619,9 +614,22 @@ impl Broker {
         // Only now, because a waker may need the name.
         members.into_iter().for_each(Waker::wake);
         topic.open_partitions().iter().for_each(Partition::wake_all);
-        // After an error, the topic may still exist, and the members go on.
-        deleted.inspect_err(|_| self.update_groups())?;
-        Ok(topic.id())
+        if deleted.is_err() {
+            // The topic may still exist. Then its files count, and the members go on.
+            self.count_space(name);
+            self.update_groups();
+        }
+        deleted.map(|()| topic.id())
+    }
+
+    /// Opens all partitions of a topic if the space is limited. The limit counts their files, and may delete the oldest records of any.
+    fn count_space(&self, name: &str) {
+        // Whoever uses a damaged topic or partition gets the error.
+        if self.inner.shared.limits_space()
+            && let Ok(topic) = self.find_topic(name)
+        {
+            (0..topic.partition_count()).for_each(|partition| drop(topic.partition_here(partition)));
+        }
     }
 
     /// The figures of each partition that was used since the broker was opened.

@@ -526,16 +526,20 @@ impl Topic {
 
     /// Deletes the topic. Everybody who still uses it gets errors. The caller has to wake those that wait for its partitions.
     pub(crate) fn delete(&self, parent: &dyn Directory) -> Result<()> {
-        let error = error!(NotFound, "topic {} was deleted", self.inner.name);
-        self.leave(error).iter().for_each(Partition::abandon_silently);
+        let partitions = self.leave(error!(NotFound, "topic {} was deleted", self.inner.name));
+        // First, because an abandoned partition may not find its last files.
+        let bytes = self.inner.shared.measure(&partitions);
+        partitions.iter().for_each(Partition::abandon_silently);
         // If the settings are being changed, that ends first: the next topic of this name has its files in the same place.
         let _changing = self.inner.changing.lock();
         let unnamed = unnamed(self.inner.id);
         parent.rename(&self.inner.name, &unnamed)?;
-        parent.sync()?;
-        // If this fails, the next start tries it again.
-        let _ = parent.remove_directory(&unnamed);
-        Ok(())
+        let synced = parent.sync();
+        if synced.is_err() || parent.remove_directory(&unnamed).is_err() {
+            // The next start removes the files.
+            self.inner.shared.add_left_over(bytes);
+        }
+        synced
     }
 
     /// Syncs and closes all partitions. Returns the first error.

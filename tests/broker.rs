@@ -1003,6 +1003,28 @@ fn a_closed_partition_keeps_its_space() {
 }
 
 #[test]
+fn files_that_a_deletion_leaves_keep_their_space() -> Result<()> {
+    for operation in [Operation::Rename, Operation::SyncDirectory, Operation::Remove] {
+        let disk = SimDisk::new(1);
+        let broker = Broker::options().maintenance(Maintenance::Manual).disk_bytes_max(200_000).open_in(disk.root())?;
+        let fill = |name, count| -> Result<usize> {
+            let log = broker.ensure_topic(name, TopicOptions::new().segment_bytes_max(16 << 10))?.partition(0)?;
+            Ok((0..count).take_while(|_| log.append([Record::new(&[7; 1000])]).wait().is_ok()).count())
+        };
+        assert_eq!(fill("a", 100)?, 100);
+        disk.inject(Fault::new(operation));
+        assert_eq!(broker.delete_topic("a").is_ok(), operation == Operation::Remove);
+        let count = fill("b", 1000)?;
+        assert!((40..100).contains(&count), "{operation:?}: there was room for {count} more records");
+        if operation == Operation::Rename {
+            broker.delete_topic("a")?;
+            assert_eq!(fill("b", 90)?, 90);
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn a_partition_that_was_truncated_comes_to_rest_again() {
     let clock = clock();
     let broker = open_with(&SimDisk::new(1), &clock).unwrap();

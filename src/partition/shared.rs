@@ -6,7 +6,7 @@ use crate::clock::Clock;
 use crate::disk::{Lock, WriteMode};
 use crate::partition::compaction::Pass;
 use crate::partition::reader::Place;
-use crate::partition::{Inner, SYNC_DELAY};
+use crate::partition::{Inner, Partition, SYNC_DELAY};
 use crate::replication::Replication;
 use crate::schedule::{Maintenance, RETRY_DELAY, Schedule};
 use crate::{Error, ErrorKind, Result};
@@ -86,6 +86,8 @@ pub(crate) struct Shared {
     pub(super) unsynced_bytes: AtomicU64,
     /// If the space is limited: an estimate of what the files take, rather too high. When it reaches the limit, they are measured.
     pub(super) disk_bytes: AtomicU64,
+    /// The files of deleted topics that could not be removed. They take this space until the next start.
+    left_over_bytes: AtomicU64,
     /// Changes go through this if there are other brokers. Set before a partition of a topic is opened.
     pub(crate) replication: OnceLock<Arc<dyn Replication>>,
     /// One partition at a time is compacted, because the keys take much memory.
@@ -118,6 +120,7 @@ impl Shared {
             readers: Mutex::default(),
             unsynced_bytes: AtomicU64::new(0),
             disk_bytes: AtomicU64::new(0),
+            left_over_bytes: AtomicU64::new(0),
             replication: OnceLock::new(),
             compaction: Mutex::default(),
             freeing: Mutex::default(),
@@ -201,7 +204,7 @@ impl Shared {
 
     /// Measures all files. Returns whether the disk has room for these bytes, by `disk_bytes_max`.
     fn has_space(&self, bytes: u64) -> bool {
-        let (before, mut taken) = (self.disk_bytes.load(Relaxed), 0);
+        let (before, mut taken) = (self.disk_bytes.load(Relaxed), self.left_over_bytes.load(Relaxed));
         for partition in self.partitions() {
             // Nothing is deleted meanwhile.
             let upkeep = partition.turn();
@@ -209,12 +212,24 @@ impl Shared {
             drop(partition.writer.lock());
             // One that was only closed still has its files.
             if !upkeep.is_abandoned && self.check().is_ok() {
-                taken += partition.all_facts().iter().flatten().map(|segment| segment.bytes).sum::<u64>();
+                taken += disk_bytes(&partition);
             }
         }
         // What others count meanwhile stays.
         self.disk_bytes.fetch_add(taken.wrapping_sub(before), Relaxed);
         self.disk_bytes.load(Relaxed).saturating_add(bytes) <= self.limits.disk_bytes_max
+    }
+
+    /// The space that the files of these partitions take. They are only measured if the space is limited.
+    pub(crate) fn measure(&self, partitions: &[Partition]) -> u64 {
+        partitions.iter().filter(|_| self.limits_space()).map(|partition| disk_bytes(&partition.inner)).sum()
+    }
+
+    /// Counts files that belong to no partition any more, and could not be removed.
+    pub(crate) fn add_left_over(&self, bytes: u64) {
+        self.left_over_bytes.fetch_add(bytes, Relaxed);
+        // Another thread may have measured all files without them.
+        self.disk_bytes.fetch_add(bytes, Relaxed);
     }
 
     /// Counts space that a file is about to take. Returns `false` if there is not so much.
@@ -320,6 +335,11 @@ impl Shared {
         let is_refused = |error: Error| error.kind() != ErrorKind::Conflict;
         oldest.iter().any(|((_, next), partition)| !partition.delete_first(*next).is_err_and(is_refused))
     }
+}
+
+/// The space that the segments of a partition take, as far as they can be read.
+fn disk_bytes(partition: &Inner) -> u64 {
+    partition.all_facts().iter().flatten().map(|segment| segment.bytes).sum()
 }
 
 /// Adds a reference to a list. Those whose value is gone are removed from time to time.
