@@ -258,7 +258,7 @@ struct Inner {
     /// By number, up to the last partition that was used.
     /// A slot is locked while its partition is opened, so that the others do not wait.
     partitions: Mutex<Vec<Arc<Slot>>>,
-    /// Copies that a cluster has replaced. Records that were sent through them can still fail.
+    /// Copies that a cluster has replaced. Records that were sent through them can still fail, and `close` has to say so.
     replaced: Mutex<Vec<Partition>>,
     /// Why no partition can be opened any more.
     gone: OnceLock<Error>,

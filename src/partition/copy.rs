@@ -142,6 +142,16 @@ impl Partition {
         self.inner.wake_all();
     }
 
+    /// Whether there is another handle, or an append or a flush that may still note or report an error.
+    pub(crate) fn is_in_use(&self) -> bool {
+        Arc::strong_count(&self.inner) > 1 || Arc::strong_count(&self.inner.first_error) > 1
+    }
+
+    /// Whether [`Partition::report_error`] would return an error.
+    pub(crate) fn has_unreported_error(&self) -> bool {
+        self.inner.first_error.lock().unreported.is_some() || self.inner.unflushed.lock().1.is_some()
+    }
+
     /// Brings everything to the disk. Unlike [`Partition::flush`], this also syncs what counts as durable because others have it.
     pub(crate) fn sync_copy(&self) -> Result<()> {
         self.inner.sync()

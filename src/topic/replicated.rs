@@ -20,12 +20,23 @@ impl Topic {
         // The next topic of this name has its files in the same place. A deletion waits for this lock.
         self.check()?;
         let old = slot.take().inspect(Partition::abandon_silently);
+        self.forget_unused_copies();
         self.inner.replaced.lock().extend(old.clone());
         let result = self.renew_files(partition, offset);
         // A waker may open the new copy.
         drop(slot);
         old.iter().for_each(Partition::wake_all);
         result
+    }
+
+    /// Frees the replaced copies that nobody uses. The first of them that has an error stays, because `close` returns that error.
+    #[cfg(feature = "cluster")]
+    fn forget_unused_copies(&self) {
+        let mut has_error = false;
+        // In this order: a copy that is not in use gets no more errors.
+        let is_needed =
+            |copy: &Partition| copy.is_in_use() || copy.has_unreported_error() && !std::mem::replace(&mut has_error, true);
+        self.inner.replaced.lock().retain(is_needed);
     }
 
     #[cfg(feature = "cluster")]

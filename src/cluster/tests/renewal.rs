@@ -144,3 +144,23 @@ fn a_copy_without_a_directory_is_replaced() -> Result<()> {
     assert_eq!(orders.partition(0)?.log_end_offset(), 7);
     Ok(())
 }
+
+#[test]
+fn old_copies_that_nobody_uses_are_freed() -> Result<()> {
+    let (broker, orders, others) = orders()?;
+    // Each copy has a reference to `others`.
+    let count_before = Arc::strong_count(&others);
+    let used = orders.partition(0)?;
+    for offset in 0..20 {
+        if offset >= 10 {
+            drop(orders.partition(0)?.append([Record::new(&vec![7; 2 << 20])]));
+        }
+        orders.partition(0)?;
+        orders.renew_copy(0, offset)?;
+    }
+    // The one that is used, the first one with an error, and the last one.
+    assert_eq!(Arc::strong_count(&others) - count_before, 3);
+    drop(used);
+    assert_eq!(broker.close().unwrap_err().kind(), ErrorKind::TooLarge);
+    Ok(())
+}

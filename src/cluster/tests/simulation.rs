@@ -1085,7 +1085,8 @@ fn all_shards_work_together_over_a_slow_link() {
 
 #[test]
 fn closing_reports_records_that_have_failed_before() {
-    for (by_producer, is_replaced) in [(false, false), (true, false), (true, true)] {
+    // After 5 seconds the record has failed. Before that, it is on its way.
+    for (by_producer, replaced_after) in [(false, None), (true, None), (false, Some(0)), (true, Some(0)), (true, Some(5000))] {
         Runtime::with_seed(1).block_on(async {
             let world = World::with_orders().await;
             let (broker, record) = (world.broker(2), Record::new("42"));
@@ -1096,11 +1097,12 @@ fn closing_reports_records_that_have_failed_before() {
             } else {
                 orders.partition(0).unwrap().append([record])
             });
-            sleep(5000).await;
-            if is_replaced {
-                orders.renew_copy(0, 0).unwrap();
-                orders.renew_copy(1, 0).unwrap();
+            drop(producer);
+            if let Some(millis) = replaced_after {
+                sleep(millis).await;
+                [0, 1, 0].into_iter().for_each(|partition| orders.renew_copy(partition, 0).unwrap());
             }
+            sleep(5000).await;
             assert_eq!(broker.close().unwrap_err().kind(), ErrorKind::OutcomeUnknown);
         });
     }
