@@ -66,7 +66,8 @@ pub(super) fn finish_renewal(topic: &dyn Directory, partition: u32) -> Result<()
     let [name, new, old] = names_of_copies(partition);
     let exists = |name: &str| unless(ErrorKind::NotFound, topic.open_directory(name)).map(|directory| directory.is_some());
     if exists(&old)? {
-        if !exists(&name)? {
+        // If somebody has removed the new copy, the partition stays missing. The old one cannot serve: it may lack files already.
+        if !exists(&name)? && exists(&new)? {
             topic.rename(&new, &name)?;
         }
         // Also if an earlier process has renamed it.

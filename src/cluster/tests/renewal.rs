@@ -138,10 +138,18 @@ fn a_waker_can_open_the_new_copy() -> Result<()> {
 
 #[test]
 fn a_copy_without_a_directory_is_replaced() -> Result<()> {
-    let (broker, orders, _) = orders()?;
-    broker.owned_directory()?.0.open_directory("orders")?.remove_directory("0")?;
-    orders.renew_copy(0, 7)?;
-    assert_eq!(orders.partition(0)?.log_end_offset(), 7);
+    // What a crash during an earlier replacement has left.
+    for left_over in [None, Some("0~new"), Some("0~old")] {
+        let (broker, orders, _) = orders()?;
+        let directory = broker.owned_directory()?.0.open_directory("orders")?;
+        left_over.map(|name| directory.create_directory(name)).transpose()?;
+        directory.remove_directory("0")?;
+        // An empty partition would hide that records are missing.
+        let error = orders.partition(0).unwrap_err();
+        assert!(error.kind() == ErrorKind::Corrupt && error.to_string().contains("its directory is missing"), "{error}");
+        orders.renew_copy(0, 7)?;
+        assert_eq!(orders.partition(0)?.log_end_offset(), 7);
+    }
     Ok(())
 }
 

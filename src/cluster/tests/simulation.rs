@@ -967,6 +967,23 @@ fn a_deletion_that_has_failed_is_finished_later() {
 }
 
 #[test]
+fn a_broker_opens_without_the_directory_of_a_copy_that_it_was_deleting() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let (source, target) = world.add_broker().await;
+        let is_half_done = |world: &World| world.node(source).directory.names().unwrap().contains(&"2-old".to_owned());
+        let orders = world.disk(source).root().open_directory("orders").unwrap();
+        orders.create("0~new").unwrap();
+        world.node(source).move_copy(2, source, target).await.unwrap();
+        until("the deletion fails", || is_half_done(&world)).await;
+        // As if a crash had left the old copy, and somebody had removed the new one.
+        orders.remove("0~new").and_then(|()| orders.rename("0", "0~old")).unwrap();
+        world.restart(&[source], SimDisk::after_kill).await;
+        assert!(!is_half_done(&world));
+    });
+}
+
+#[test]
 fn the_answer_of_a_deleted_copy_changes_nothing() {
     Runtime::with_seed(1).block_on(async {
         let world = World::with_orders().await;
