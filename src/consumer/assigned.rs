@@ -74,10 +74,19 @@ impl Assigned {
         self.log.as_ref().is_some_and(|log| !log.is_replicated() && (self.position > log.log_end_offset() || log.is_closed()))
     }
 
-    /// Whether a log that was closed is only an old copy: its cluster still has the topic.
+    /// Whether the log is an old copy: it was closed, and its cluster still has the topic.
     pub(super) fn is_replaced(&self, broker: &Broker) -> bool {
-        let is_replicated = self.log.as_ref().is_some_and(Partition::is_replicated);
-        is_replicated && broker.find_topic(&self.partition.topic).is_ok_and(|topic| topic.id() == self.topic_id)
+        let is_old = self.log.as_ref().is_some_and(|log| log.is_replicated() && log.is_closed());
+        is_old && broker.find_topic(&self.partition.topic).is_ok_and(|topic| topic.id() == self.topic_id)
+    }
+
+    /// The end of the log. A partition that is paused keeps an old copy, whose end stands still.
+    pub(super) fn log_end(&self, broker: &Broker) -> Option<u64> {
+        if self.is_replaced(broker) {
+            let topic = broker.find_topic(&self.partition.topic).ok()?;
+            return Some(topic.partition_here(self.partition.partition).ok()?.log_end_offset());
+        }
+        self.log.as_ref().map(Partition::log_end_offset)
     }
 
     /// Whether the log was closed for good, for example because its topic was deleted.

@@ -416,7 +416,7 @@ impl Consumer {
         let index = self.find(&partition.into())?;
         let assigned = &mut self.partitions[index];
         #[cfg(feature = "cluster")]
-        if assigned.log.as_ref().is_some_and(|log| log.is_closed()) && assigned.is_replaced(&self.options.broker) {
+        if assigned.is_replaced(&self.options.broker) {
             assigned.forget_log();
             assigned.open(&self.options, self.group.as_ref())?;
         }
@@ -467,7 +467,7 @@ impl Consumer {
     #[doc = example!(end)]
     pub fn lag(&self) -> Vec<(TopicPartition, u64)> {
         let lag = |assigned: &Assigned| {
-            let end = assigned.log.as_ref()?.log_end_offset();
+            let end = assigned.log_end(&self.options.broker)?;
             Some((assigned.partition.clone(), end.saturating_sub(assigned.position)))
         };
         self.partitions.iter().filter_map(lag).collect()

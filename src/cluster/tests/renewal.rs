@@ -106,6 +106,17 @@ fn a_consumer_seeks_in_the_new_copy() -> Result<()> {
 }
 
 #[test]
+fn the_lag_of_a_paused_partition_is_that_of_the_new_copy() -> Result<()> {
+    let (broker, orders, _) = orders()?;
+    let mut consumer = broker.consumer().assign([("orders", 0)]).build()?;
+    consumer.pause(("orders", 0))?;
+    orders.renew_copy(0, 7)?;
+    consumer.poll(Duration::ZERO)?;
+    assert_eq!(consumer.lag(), [(("orders", 0).into(), 7)]);
+    Ok(())
+}
+
+#[test]
 fn the_next_topic_with_the_same_name_keeps_its_records() -> Result<()> {
     // A real directory is found by its name.
     let directory = TempDir::new();
