@@ -64,14 +64,14 @@ impl Assigned {
     }
 
     /// The durable end of the log, if the start is not committed yet and lies behind it.
-    pub(super) fn durable_start(&self) -> Option<(TopicPartition, u64)> {
-        let log = self.log.as_ref().filter(|log| self.committed.is_none() && !log.is_replicated() && !self.is_cut())?;
+    pub(super) fn durable_start(&self, broker: &Broker) -> Option<(TopicPartition, u64)> {
+        let log = self.log.as_ref().filter(|log| self.committed.is_none() && !log.is_replicated() && self.can_commit(broker))?;
         Some((self.partition.clone(), log.durable_offset())).filter(|(_, durable)| *durable < self.position)
     }
 
-    /// Whether the log was truncated before the position, or deleted.
-    pub(super) fn is_cut(&self) -> bool {
-        self.log.as_ref().is_some_and(|log| !log.is_replicated() && (self.position > log.log_end_offset() || log.is_closed()))
+    /// Whether the log was truncated before the position.
+    fn is_cut(&self) -> bool {
+        self.log.as_ref().is_some_and(|log| !log.is_replicated() && self.position > log.log_end_offset())
     }
 
     /// Whether the log is an old copy: it was closed, and its cluster still has the topic.

@@ -355,7 +355,8 @@ impl Consumer {
             assigned.committed = self.group.as_ref().and_then(|group| assigned.good_commit(group));
         }
         // If the last records are lost in a failed sync, the next commit is lost with them. Then this one counts.
-        let _ = self.commit_offsets(self.partitions.iter().filter_map(Assigned::durable_start)).wait();
+        let durable_starts = self.partitions.iter().filter_map(|assigned| assigned.durable_start(&self.options.broker));
+        let _ = self.commit_offsets(durable_starts).wait();
         let committed = self.commit_where(|assigned| assigned.committed.is_none());
         #[cfg(feature = "cluster")]
         if self.options.broker.is_replicated() {
