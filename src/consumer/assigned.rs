@@ -136,6 +136,11 @@ impl Assigned {
         Ok(())
     }
 
+    /// Opens the partition again, and goes on where it was.
+    pub(super) fn forget_log(&mut self) {
+        (self.start, self.log, self.reader) = (Some(StartAt::Offset(self.position)), None, None);
+    }
+
     pub(super) fn seek(&mut self, start: StartAt) -> Result<()> {
         let (Some(log), Some(reader)) = (&self.log, &mut self.reader) else {
             self.start = Some(start);

@@ -68,15 +68,8 @@ pub struct Consumer {
     next_auto_commit: Duration,
     /// Where the group begins could not be stored. Each poll tries it again.
     has_unstored_start: bool,
-    /// Automatic commits that other brokers may not have yet.
     #[cfg(feature = "cluster")]
-    auto_commits: Vec<Receipt<()>>,
-    /// The same for commits of where the group begins.
-    #[cfg(feature = "cluster")]
-    start_commits: Vec<Receipt<()>>,
-    /// The last commit for each partition, automatic or not.
-    #[cfg(feature = "cluster")]
-    last_commits: parking_lot::Mutex<BTreeMap<TopicPartition, replicated::LastCommit>>,
+    sent: replicated::SentCommits,
     /// The timer wakes this consumer at this time, or has done so.
     alarm: Duration,
 }
@@ -226,7 +219,6 @@ impl Consumer {
             let assigned = &mut self.partitions[index];
             match opened.and_then(|()| assigned.next_len(&self.options)) {
                 // The cluster has replaced the copy on this broker.
-                #[cfg(feature = "cluster")]
                 Err(error) if error.kind() == ErrorKind::Closed && assigned.is_replaced(&self.options.broker) => {
                     assigned.forget_log();
                     turns.push_back((index, bytes_max));
@@ -416,7 +408,6 @@ impl Consumer {
         self.options.broker.check_process()?;
         let index = self.find(&partition.into())?;
         let assigned = &mut self.partitions[index];
-        #[cfg(feature = "cluster")]
         if assigned.is_replaced(&self.options.broker) {
             assigned.forget_log();
             assigned.open(&self.options, self.group.as_ref())?;

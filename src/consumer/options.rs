@@ -538,11 +538,7 @@ impl ConsumerOptions {
             next_auto_commit: Duration::ZERO,
             has_unstored_start: false,
             #[cfg(feature = "cluster")]
-            auto_commits: Vec::new(),
-            #[cfg(feature = "cluster")]
-            start_commits: Vec::new(),
-            #[cfg(feature = "cluster")]
-            last_commits: Mutex::default(),
+            sent: Default::default(),
             alarm: Duration::ZERO,
         };
         for partition in std::mem::take(&mut consumer.options.assigned) {

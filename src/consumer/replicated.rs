@@ -2,9 +2,21 @@
 
 use super::*;
 use crate::group::offsets::Commit;
+use parking_lot::Mutex;
+
+/// Commits that the other brokers may not have yet. A failure has another effect for each of the three kinds.
+#[derive(Default)]
+pub(super) struct SentCommits {
+    /// If one fails, the next automatic commit returns the error, and includes all partitions.
+    automatic: Vec<Receipt<()>>,
+    /// Commits of where the group begins. If one fails, the consumer is woken and sends it again.
+    starts: Vec<Receipt<()>>,
+    /// The last commit for each partition, automatic or not. If it fails, `close` returns the error.
+    last: Mutex<BTreeMap<TopicPartition, LastCommit>>,
+}
 
 /// An offset, and its receipt or why it could not be sent.
-pub(super) type LastCommit = (Committed, Result<Receipt<()>>);
+type LastCommit = (Committed, Result<Receipt<()>>);
 
 impl Consumer {
     /// Sends offsets to the other brokers. The caller has the lock of the group.
@@ -12,13 +24,13 @@ impl Consumer {
         let offsets: Vec<_> = commits.iter().map(|(partition, committed, _)| (partition.clone(), committed.clone())).collect();
         let waiting = group.offsets.commit_on_all(&group.name, commits, self.sleeper.member.get().is_some());
         let receipt = || waiting.clone().map(|waiting| Receipt::pending(waiting, 0));
-        self.last_commits.lock().extend(offsets.into_iter().map(|(partition, offset)| (partition, (offset, receipt()))));
+        self.sent.last.lock().extend(offsets.into_iter().map(|(partition, offset)| (partition, (offset, receipt()))));
         receipt()
     }
 
     /// Forgets commits that have failed for partitions that are lost. Nobody could store them any more.
     pub(super) fn forget_lost_commits(&self) {
-        self.last_commits.lock().retain(|partition, (_, receipt)| {
+        self.sent.last.lock().retain(|partition, (_, receipt)| {
             let is_lost =
                 |error: Error| [ErrorKind::Fenced, ErrorKind::NotFound].contains(&error.kind()) || self.find(partition).is_err();
             !receipt.as_ref().is_ok_and(|receipt| receipt.finish(Some(Waker::noop())).is_err_and(is_lost))
@@ -28,20 +40,20 @@ impl Consumer {
     /// Blocks until all commits are done. Fails if the last one of a partition is not stored.
     pub(super) fn wait_for_commits(&mut self) -> Result<()> {
         let Some(group) = &self.group else { return Ok(()) };
-        // One that fails also has its place in `last_commits`.
-        self.start_commits.drain(..).for_each(|receipt| drop(receipt.wait()));
+        // One that fails also has its place in `last`.
+        self.sent.starts.drain(..).for_each(|receipt| drop(receipt.wait()));
         let wait = |(partition, (last, receipt)): (TopicPartition, LastCommit)| match receipt?.wait() {
             // It has arrived after all, or was sent again.
             Err(_) if group.offsets.stored(&group.name, &partition) == Some(last) => Ok(()),
             result => result,
         };
-        std::mem::take(self.last_commits.get_mut()).into_iter().map(wait).fold(Ok(()), Result::and)
+        std::mem::take(self.sent.last.get_mut()).into_iter().map(wait).fold(Ok(()), Result::and)
     }
 
     /// Commits automatically. Also returns the error of an earlier commit.
     pub(super) fn commit_on_all(&mut self) -> Result<()> {
         let mut earlier = Ok(());
-        self.auto_commits.retain(|receipt| match receipt.wait_timeout(Duration::ZERO) {
+        self.sent.automatic.retain(|receipt| match receipt.wait_timeout(Duration::ZERO) {
             Ok(done) => done.is_none(),
             Err(error) => {
                 earlier = Err(error);
@@ -53,30 +65,30 @@ impl Consumer {
             self.partitions.iter_mut().for_each(|assigned| assigned.committed = None);
         }
         let receipt = self.commit_where(Assigned::is_behind)?;
-        self.auto_commits.push(receipt);
+        self.sent.automatic.push(receipt);
         earlier
     }
 
     /// Keeps the receipt for where the group begins. The consumer is woken when it is done.
     pub(super) fn watch_start(&mut self, receipt: Receipt<()>) {
         if !matches!(receipt.finish(Some(&self.sleeper.clone().into())), Ok(Some(()))) {
-            self.start_commits.push(receipt);
+            self.sent.starts.push(receipt);
         }
     }
 
     /// Commits again where the group begins, if the other brokers have not taken it.
     pub(super) fn commit_start_again(&mut self) {
         let mut has_failed = false;
-        self.start_commits.retain(|receipt| {
+        self.sent.starts.retain(|receipt| {
             let result = receipt.finish(Some(&self.sleeper.clone().into()));
             has_failed |= result.is_err();
             matches!(result, Ok(None))
         });
         if let Some(group) = self.group.as_ref().filter(|_| has_failed) {
             // This must not hide that a later commit has failed.
-            let mut earlier = std::mem::take(self.last_commits.get_mut());
+            let mut earlier = std::mem::take(self.sent.last.get_mut());
             let receipt = self.commit_offsets(self.partitions.iter().filter_map(|assigned| assigned.lacking_start(group)));
-            self.last_commits.get_mut().append(&mut earlier);
+            self.sent.last.get_mut().append(&mut earlier);
             self.watch_start(receipt);
         }
     }
@@ -88,10 +100,5 @@ impl Assigned {
         let (log_start, start) = (self.log.as_ref()?.log_start_offset(), self.committed?);
         let known = group.offsets.committed(&group.name, &self.partition, self.topic_id);
         known.is_none_or(|known| known.offset < log_start.min(start)).then(|| (self.partition.clone(), start))
-    }
-
-    /// Opens the partition again, and goes on where it was.
-    pub(super) fn forget_log(&mut self) {
-        (self.start, self.log, self.reader) = (Some(StartAt::Offset(self.position)), None, None);
     }
 }
