@@ -181,7 +181,7 @@ impl Consumer {
         }
         self.follow_group(true)?;
         #[cfg(feature = "cluster")]
-        self.commit_start_again();
+        self.follow_commits();
         if self.group.as_ref().is_some_and(|group| group.timer.clock.now() >= self.next_auto_commit) {
             // What earlier polls have returned counts as done now.
             self.commit_automatically()?;

@@ -28,12 +28,22 @@ impl Consumer {
         receipt()
     }
 
-    /// Forgets commits that have failed for partitions that are lost. Nobody could store them any more.
+    /// Looks at what has become of the commits. Each poll does this.
+    pub(super) fn follow_commits(&mut self) {
+        if self.sent.last.get_mut().len() > self.partitions.len() {
+            self.forget_lost_commits();
+        }
+        self.commit_start_again();
+    }
+
+    /// Forgets the commits for lost partitions, unless they are on their way. If one has failed, nobody could store it any more.
     pub(super) fn forget_lost_commits(&self) {
         self.sent.last.lock().retain(|partition, (_, receipt)| {
-            let is_lost =
-                |error: Error| [ErrorKind::Fenced, ErrorKind::NotFound].contains(&error.kind()) || self.find(partition).is_err();
-            !receipt.as_ref().is_ok_and(|receipt| receipt.finish(Some(Waker::noop())).is_err_and(is_lost))
+            match receipt.as_ref().map(|receipt| receipt.finish(Some(Waker::noop()))) {
+                Ok(Ok(None)) | Err(_) => true,
+                Ok(Err(error)) if [ErrorKind::Fenced, ErrorKind::NotFound].contains(&error.kind()) => false,
+                Ok(_) => self.find(partition).is_ok(),
+            }
         });
     }
 

@@ -1,7 +1,7 @@
 //! Broker 2 hears what the others do in a group, while its own commands arrive late. Broker 1 leads the catalog.
 
 use super::*;
-use crate::{Consumer, StartAt};
+use crate::{Consumer, StartAt, TopicPartition};
 
 impl World {
     fn hold_back(&self, is_held_back: bool) {
@@ -201,4 +201,17 @@ fn closing_says_whether_a_commit_that_has_failed_is_stored() {
             assert_eq!(consumer.close().is_ok(), is_stored);
         });
     }
+}
+
+#[test]
+fn a_member_forgets_the_commits_of_partitions_that_it_has_lost() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let (mut member, name) = (world.member(2), Arc::<str>::from("orders"));
+        assert_eq!(poll([&mut member]).await, [2]);
+        member.commit_offsets([(TopicPartition { topic: name.clone(), partition: 0 }, 1)]).await.unwrap();
+        world.node(1).change(delete("orders", ORDERS)).await.unwrap();
+        assert_eq!(poll([&mut member]).await, [0]);
+        assert_eq!(Arc::strong_count(&name), 1);
+    });
 }
