@@ -844,6 +844,10 @@ impl Broker {
 
     /// Deletes the committed offsets of a group.
     ///
+    /// A consumer with [assigned partitions](crate::ConsumerOptions::assign) is no member, so it does not prevent this. Its next commit
+    /// brings the group back. An [automatic commit](crate::ConsumerOptions::auto_commit_every) can do so even if no record was read
+    /// since. So close such consumers first.
+    ///
     #[doc = example!(consumer)]
     /// consumer.commit().wait()?;
     /// broker.delete_group("billing")?;

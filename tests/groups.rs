@@ -1174,3 +1174,15 @@ fn an_assigned_consumer_commits_again_what_has_expired() {
     consumer.close().unwrap();
     assert_eq!(world.committed("t", 0), Some(5));
 }
+
+#[test]
+fn an_assigned_consumer_brings_its_deleted_group_back() {
+    let world = World::new();
+    append(&world.topic("t", 1), 0, 5);
+    let mut consumer = world.broker.consumer().group("g").assign([("t", 0)]).auto_commit_every(NOW).build().unwrap();
+    assert_eq!([(); 2].map(|()| consumer.poll(NOW).unwrap().len()), [5, 0]);
+    world.broker.delete_group("g").unwrap();
+    assert_eq!(world.committed("t", 0), None);
+    consumer.poll(NOW).unwrap();
+    assert_eq!(world.committed("t", 0), Some(5));
+}
