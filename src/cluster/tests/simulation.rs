@@ -243,16 +243,21 @@ async fn client(number: u32, servers: Servers, history: History, done: Arc<Atomi
     }
 }
 
-/// A member of a group, on one broker after the other. Notes what it has worked on.
+/// A member of a group, on one broker after the other. Notes what it has worked on, and checks that no committed offset moves back.
 async fn worker(number: u32, servers: Servers, worked: Worked, done: Arc<AtomicBool>, pause: u64) {
-    let (mut consumer, mut last_life) = (None, 0);
+    let (mut consumer, mut last_life, mut committed) = (None, 0, [None; PARTITIONS as usize]);
     while !done.load(Ordering::Relaxed) {
         nap(pause).await;
         let server = servers.lock().get(&number).map(|server| (server.life, server.broker.clone()));
         let Some((life, broker)) = server else { continue };
         if std::mem::replace(&mut last_life, life) != life {
-            // Its process has ended.
-            consumer = None;
+            // Its process has ended. The next one may begin with older offsets, until it has caught up.
+            (consumer, committed) = (None, Default::default());
+        }
+        for (partition, last) in (0..).zip(&mut committed) {
+            let stored = broker.groups_here().offsets.stored(&"workers".into(), &("orders", partition).into());
+            let before = std::mem::replace(last, stored.map(|stored| stored.offset.offset));
+            assert!(before <= *last, "on broker {number}, the offset of partition {partition} went from {before:?} to {last:?}");
         }
         if consumer.is_none() {
             consumer = broker.consumer().group("workers").subscribe(["orders"]).build().ok();
