@@ -1,7 +1,8 @@
 //! What has gone wrong in a partition or a broker, and how long its syncs take.
 //!
-//! A [`Monitor`] owns this state. Work whose error no caller can be told reports it there. The
-//! monitor counts it, keeps it for [`Health`], and decides whether it is worth a `tracing` event.
+//! A [`Monitor`] owns this state. Work that has no caller to return an error to reports the error
+//! to the monitor. The monitor counts the error, keeps it for [`Health`], and decides whether it is
+//! worth a `tracing` event.
 //!
 //! Failures are noticed while locks are held, and a subscriber may itself write to annals. So the
 //! events wait in a queue. The background thread sends them, and so do the calls that maintain,
@@ -18,7 +19,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tracing::subscriber::NoSubscriber;
 
-/// An activity that fails and succeeds in turns causes at most one warning in this time.
+/// An activity that alternates between failure and success causes at most one warning in this time.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The most warnings in that time for the failures of one activity that are not retried.
@@ -36,7 +37,7 @@ const BUCKET_MICROS: [u64; 14] = [
 
 /// The failures and sync times of a partition or broker since its opening.
 ///
-/// A broker's figures include those of all its partitions, also of deleted ones. Only the process
+/// A broker's counts include those of all its partitions, also of deleted ones. Only the process
 /// that writes knows them: a handle that was opened for reading does not see the writer's failures.
 ///
 #[doc = example!(abc)]
@@ -64,7 +65,7 @@ pub struct Health {
     pub error_counts: BTreeMap<Activity, u64>,
     /// The number of files with deleted records that could not be removed yet.
     pub undeleted_files: usize,
-    /// How long it took to bring records to the disk.
+    /// How long it took to sync records.
     pub syncs: SyncTimes,
 }
 
@@ -74,7 +75,8 @@ impl Health {
         self.stopped.is_none() && self.ongoing.is_empty()
     }
 
-    /// Adds the present faults of a partition to those of its broker. The counts are there already.
+    /// Adds the present faults of a partition to those of its broker. The broker's counts already
+    /// include them.
     pub(crate) fn include(&mut self, partition: Self) {
         self.stopped = self.stopped.take().or(partition.stopped);
         self.ongoing.extend(partition.ongoing);
@@ -124,7 +126,7 @@ pub enum Activity {
     Write,
     /// Appending records for a caller that does not wait for the result.
     Append,
-    /// Noting how far a log is synced, for recovery and for other processes.
+    /// Recording how far a log is synced, for recovery and for other processes.
     Metadata,
     /// Applying the retention.
     Retention,
@@ -240,7 +242,7 @@ pub(crate) struct Monitor {
     /// A partition also adds its errors and syncs to the totals of its broker.
     broker: Option<Arc<Monitor>>,
     events: Arc<Events>,
-    /// Whether `state` has a `refusal`. Each append asks this, so it is known without the lock.
+    /// Whether `state` has a `refusal`. Each append checks this without taking the lock.
     refuses_writes: AtomicBool,
     /// No other lock is taken while this is held.
     state: Mutex<State>,
@@ -248,7 +250,7 @@ pub(crate) struct Monitor {
 
 #[derive(Default)]
 struct State {
-    /// What calls get once the partition was closed or has stopped.
+    /// The error that calls return once the partition was closed or has stopped.
     refusal: Option<Error>,
     /// The partition takes no more records, but its last sync is not over.
     is_closing: bool,
@@ -309,8 +311,7 @@ macro_rules! queue_event {
 pub(crate) use queue_event;
 
 impl Monitor {
-    /// The monitor of a broker. `wake_thread` has to bring about a call of
-    /// [`Monitor::send_events`].
+    /// The monitor of a broker. `wake_thread` has to cause a call of [`Monitor::send_events`].
     pub(crate) fn new(clock: Clock, wake_thread: impl Fn() + Send + Sync + 'static) -> Arc<Self> {
         Arc::new(Self {
             clock,
@@ -383,8 +384,8 @@ impl Monitor {
         self.events.send();
     }
 
-    /// Calls `act`, and sends the queued events only if it has added some. A subscriber may make
-    /// the same call for each event, and is not entered again by that.
+    /// Calls `act`, and sends the queued events only if it has added some. This prevents endless
+    /// recursion if a subscriber makes the same call for each event.
     pub(crate) fn send_events_of<T>(&self, act: impl FnOnce() -> T) -> T {
         let before = self.events.queue.lock().len();
         let result = act();
@@ -426,7 +427,7 @@ impl Monitor {
         self.state.lock().is_closing = false;
     }
 
-    /// Lets all later calls fail with `refusal`, also if the partition had stopped before.
+    /// Makes all later calls fail with `refusal`, also if the partition had stopped before.
     pub(crate) fn close(&self, refusal: Error) {
         let mut state = self.state.lock();
         state.refusal = Some(refusal);
@@ -476,12 +477,12 @@ impl Monitor {
         }
     }
 
-    /// Notes a fault that lasts until [`Monitor::succeeded`] is called for the activity.
+    /// Records a fault that lasts until [`Monitor::succeeded`] is called for the activity.
     ///
     /// Only the beginning of the fault is a warning, however often the work is retried.
     #[cold]
     pub(crate) fn failed(&self, activity: Activity, error: &Error) {
-        // Closing is no fault, and what follows from a stop was reported with the stop.
+        // Closing is not a fault, and errors after a stop only repeat the cause of the stop.
         if error.kind() == ErrorKind::Closed || self.refuses_writes() {
             return;
         }
@@ -508,7 +509,7 @@ impl Monitor {
         );
     }
 
-    /// Notes a failure of work that is not retried, so that no success will end it.
+    /// Records a failure of work that is not retried, so that no success will end it.
     #[cold]
     pub(crate) fn failed_once(&self, activity: Activity, error: &Error) {
         if error.kind() == ErrorKind::Closed || !self.count(&self.failure(activity, error)) {
@@ -574,7 +575,7 @@ impl Monitor {
         self.state.lock().undeleted_files = count;
     }
 
-    /// Calls `sync`, and notes how long it takes.
+    /// Calls `sync`, and records how long it takes.
     pub(crate) fn time_sync<T>(&self, sync: impl FnOnce() -> T) -> T {
         let start = self.clock.now();
         let result = sync();

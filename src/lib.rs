@@ -15,13 +15,13 @@
 //! let broker = Broker::open(&directory)?;
 //! let orders = broker.ensure_topic("orders", TopicOptions::new().partitions(3))?;
 //!
-//! // The receipt is done when the record is on the disk. `receipt.await` does the same.
+//! // The receipt completes when the record is durable. `receipt.await` does the same.
 //! let producer = broker.producer().build()?;
 //! let receipt = producer.send(&orders, Record::new("42").key("alice"))?;
 //! let stored = receipt.wait()?;
 //! println!("stored in partition {} at offset {}", stored.partition(), stored.offset());
 //!
-//! // The members of a group share the partitions. The group goes on where it has committed.
+//! // A group's members share the partitions. The group resumes at its committed offsets.
 //! let mut billing = broker.consumer().group("billing").subscribe(["orders"]).stream()?;
 //! while let Some(order) = billing.poll(Duration::from_millis(100))? {
 //!     println!("{} {}", order.offset(), order.value().escape_ascii());
@@ -36,7 +36,8 @@
 //! # }
 //! ```
 //!
-//! Below all this is the [`Partition`]: a log of records with consecutive offsets, in a directory of its own. It can be used alone.
+//! Below all this is the [`Partition`]: a log of records with consecutive offsets, in a directory
+//! of its own. It can be used alone.
 //!
 //! ```
 //! use annals::{Partition, Record};
@@ -46,7 +47,8 @@
 //! let log = Partition::open(&directory)?;
 //!
 //! // One batch: all of it is stored, or nothing.
-//! let appended = log.append([Record::new("42").key("alice"), Record::new("43").key("bob")]).wait()?;
+//! let batch = [Record::new("42").key("alice"), Record::new("43").key("bob")];
+//! let appended = log.append(batch).wait()?;
 //!
 //! // Only if nobody has appended meanwhile. Otherwise this fails with `ErrorKind::Conflict`.
 //! log.append_if(appended.next_offset(), [Record::new("44").key("alice")]).wait()?;
@@ -68,18 +70,22 @@
 //!
 //! # Where to look
 //!
-//! - [`TopicOptions`]: how long records are kept, and how large files and batches are. [`BrokerOptions`]: limits for all topics together.
+//! - [`TopicOptions`]: how long records are kept, and how large files and batches are.
+//!   [`BrokerOptions`]: limits for all topics together.
 //! - [`TypedTopic`]: send and receive your own types, as JSON or in another [`Format`].
 //! - [`RecordStream`]: an async stream of events, with safe commits, retries and dead letters.
 //! - [`ProducerOptions`]: linger, batches, partitioners. [`Receipt`]: when a record is stored.
-//! - [`ConsumerOptions`]: groups, where to begin, how much a poll returns. [`Assignor`]: which member gets which partition.
-//! - [`Compaction`] and [`Table`]: topics that keep the last value of each key, and such a topic in memory.
+//! - [`ConsumerOptions`]: groups, where to begin, how much a poll returns. [`Assignor`]: which
+//!   member gets which partition.
+//! - [`Compaction`] and [`Table`]: topics that keep the last value of each key, and such a topic in
+//!   memory.
 //! - [`Durability`]: what a record survives.
 //! - [`Error::kind`]: what to do about an error. [`Health`] and `tracing` events: what fails in the
 //!   background.
 //! - [`streams`]: process records with a state for each key, and send each result exactly once.
-//! - `cluster` (a feature): several brokers that keep the same records, so that one of them can die.
-//! - [`disk`] and [`Clock`]: the disk and the time, which a test can replace. `open_in_memory` needs the feature `sim`.
+//! - `cluster` (a feature): brokers that replicate records, so that one of them can fail.
+//! - [`disk`] and [`Clock`]: the disk and the time, which a test can replace. `open_in_memory`
+//!   needs the feature `sim`.
 //!
 //! Most options can be found by Kafka's names, for example `linger.ms`.
 //!
@@ -95,14 +101,14 @@
 //! A module uses only what is below it.
 //!
 //! ```text
-//!     http                    a page, and figures for Prometheus
-//!     cluster                 several brokers that share partitions and their copies
+//!     http                    the web console, and metrics for Prometheus
+//!     cluster                 several brokers that share partitions and their replicas
 //!     backup                  a consistent copy of a running broker
 //!     streams                 functions that are called for each record, with their states
 //!     producer  consumer      the handles that users hold
 //!     table                   the last value of each key, in memory
 //!     broker                  a directory of topics, the groups, the background threads
-//!     topology                the processes of a broker, and how far they are
+//!     topology                the processes of a broker, and their checkpoints
 //!     group                   members, assignors, committed offsets
 //!     typed                   a topic with the type and the format of its events
 //!     topic                   name, settings, partitions
@@ -110,8 +116,8 @@
 //!     segment                 one file of batches, with its index
 //!     settings                the settings of a topic, their limits and their stored form
 //!     replication             what several brokers decide together
-//!     receipt  schedule       work that has begun, and work that is due
-//!     health                  failures that no caller can be told, and the times of syncs
+//!     receipt  schedule       results of pending writes, and background work
+//!     health                  background failures, and the latency of syncs
 //!     record  disk            Kafka's record batch, files and directories
 //!     clock  wait  error
 //! ```
@@ -193,13 +199,13 @@ pub use table::Table;
 pub use topic::Topic;
 pub use typed::{Format, Json, TypedTopic};
 
-/// What is in the files of annals.
+/// The file formats of annals.
 ///
 #[doc = include_str!("../docs/format.md")]
 #[cfg(doc)]
 pub mod format {}
 
-/// Runs the programs of the pages.
+/// Runs the examples in the README and in `docs/` as doctests.
 #[cfg(doctest)]
 mod pages {
     #[doc = include_str!("../README.md")]

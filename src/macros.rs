@@ -1,7 +1,8 @@
-//! Macros for what many types of the crate have.
+//! Macros for builder methods, `Debug` implementations and documentation examples.
 
-/// Methods that set a field and return the options. `linger: Duration => linger;` takes a `Duration` and sets the field `linger`.
-/// A method behind the field, as in `client_id: String => client_id, for_members;`, gets the name of the option.
+/// Defines builder methods. `linger: Duration => linger;` takes a `Duration` and sets the field
+/// `linger`. If a method follows the field, as in `client_id: String => client_id, for_members;`,
+/// that method is called with the name of the option.
 macro_rules! setters {
     ($($(#[$attribute:meta])* $name:ident: $type:ty => $($field:ident).+ $(, $then:ident)?;)*) => {$(
         $(#[$attribute])*
@@ -13,7 +14,8 @@ macro_rules! setters {
     )*};
 }
 
-/// How a type is shown: by some of what it has. `debug!(Topic, |topic| name: topic.inner.name);` gives `Topic { name: "orders", .. }`.
+/// Implements `Debug` with selected fields. `debug!(Topic, |topic| name:
+/// topic.inner.name);` gives `Topic { name: "orders", .. }`.
 macro_rules! debug {
     ($(<$parameter:ident $(: ?$sized:ident)?>)? $name:ident $(<$($argument:tt),+>)?, |$this:ident| $($field:ident: $value:expr),+) => {
         impl $(<$parameter $(: ?$sized)?>)? std::fmt::Debug for $name $(<$($argument),+>)? {
@@ -25,10 +27,11 @@ macro_rules! debug {
     };
 }
 
-/// Begins or ends an example in the documentation, so that the hidden lines of all examples are written once.
+/// Begins or ends an example in the documentation, so that the hidden lines of all examples are
+/// written once.
 ///
-/// `#[doc = example!(clock, disk)]` opens the code block, imports the crate, and adds these parts of `given!`.
-/// `#[doc = example!(end)]` closes the block. The lines between them can use `?`.
+/// `#[doc = example!(clock, disk)]` opens the code block, imports the crate, and adds these parts
+/// of `given!`. `#[doc = example!(end)]` closes the block. The lines between them can use `?`.
 macro_rules! example {
     (end) => {
         "# Ok::<(), Box<dyn std::error::Error>>(())\n```"
@@ -38,17 +41,19 @@ macro_rules! example {
     };
 }
 
-/// Begins an example inside of `setters!`. A comment that passes through a macro keeps the space after its `///`, and a fence that begins
-/// with a space removes it.
+/// Begins an example inside of `setters!`. A comment that passes through a macro keeps the space
+/// after its `///`, and a fence that begins with a space removes it.
 macro_rules! setter_example {
     ($($part:ident),*) => {
         concat!(" ", example!($($part),*))
     };
 }
 
-/// The variables that an example can begin with. If the reader has to know what they contain, a visible comment says it.
+/// The variables that an example can begin with. If the reader has to know what they contain, a
+/// visible comment says it.
 ///
-/// Brokers and partitions are in memory, have a manual `clock` and no background thread. So each run is the same.
+/// Brokers and partitions are in memory, have a manual `clock` and no background thread. So each
+/// run is the same.
 #[rustfmt::skip]
 macro_rules! given {
     (clock) => { "# let clock = Clock::manual(Timestamp::from_millis(0));\n" };
@@ -96,7 +101,8 @@ macro_rules! given {
         # orders.partition(0)?.append([Record::new(\"42\").key(\"alice\").headers(&headers)]).wait()?;\n\
         # let records = orders.partition(0)?.read(0).next().unwrap()?;\n\
         # let record = records.first().unwrap();\n\
-        // `record` is the first one in \"orders\": key \"alice\", value \"42\", header \"type\" = \"paid\".\n"
+        // `record` is the first one in \"orders\": key \"alice\", value \"42\", header \"type\" =
+        // \"paid\".\n"
     )};
     (table) => { concat!(given!(broker), "\
         # let prices = broker.create_topic(\"prices\", TopicOptions::new())?;\n\
@@ -108,7 +114,8 @@ macro_rules! given {
         #     *count += 1;\n\
         #     output.send(\"counts\", Record::new(&count.to_string()));\n\
         # }\n\
-        // The function `count` adds 1 to the state of the key, and sends the sum to the topic \"counts\".\n"
+        // The function `count` adds 1 to the state of the key, and sends the sum to the topic
+        // \"counts\".\n"
     };
     (process) => { concat!(given!(orders), given!(count), "\
         # let counts = broker.create_topic(\"counts\", TopicOptions::new())?;\n"

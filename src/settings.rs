@@ -1,8 +1,9 @@
-//! The settings of a topic: their fields, defaults and limits, and the form in which they are stored.
+//! The settings of a topic: their fields, defaults and limits, and the form in which they are
+//! stored.
 //!
-//! To add a setting, add a field to [`TopicOptions`] or [`Retention`]. The code that has to know all
-//! settings takes these types apart without `..`, so the compiler names each place to change. That
-//! includes the tool, by way of [`FlatOptions`].
+//! To add a setting, add a field to [`TopicOptions`] or [`Retention`]. The code that has to know
+//! all settings destructures these types without `..`, so the compiler names each place to change.
+//! That includes the tool, by way of [`FlatOptions`].
 
 use crate::Result;
 use crate::receipt::Durability;
@@ -15,7 +16,8 @@ use std::time::Duration;
 const DEFAULT_SEGMENT_BYTES: u64 = 64 << 20;
 const DEFAULT_SEGMENT_AGE: Duration = Duration::from_secs(7 * 86_400);
 const DEFAULT_COMPACTION_LAG: Duration = Duration::from_secs(7 * 86_400);
-/// A retention by size gives no smaller segments than this, because each segment costs syncs.
+/// The smallest segment size that is derived from a retention by size. It has a minimum because
+/// each segment costs syncs.
 const DERIVED_SEGMENT_BYTES_MIN: u64 = 16 << 10;
 
 /// The first line of the stored form, without the version.
@@ -30,7 +32,8 @@ const VERSION: u32 = 2;
 ///
 /// let broker = BrokerOptions::new().open_in_memory()?;
 /// let a_week = Retention::Age(Duration::from_secs(7 * 86_400));
-/// let orders = broker.create_topic("orders", TopicOptions::new().partitions(3).retention(a_week))?;
+/// let options = TopicOptions::new().partitions(3).retention(a_week);
+/// let orders = broker.create_topic("orders", options)?;
 /// assert_eq!(orders.options().retention, a_week);
 /// # Ok::<(), annals::Error>(())
 /// ```
@@ -101,8 +104,9 @@ impl TopicOptions {
         ///
         /// The default is 1, and the limit is 100,000.
         ///
-        /// Records with the same key go to the same partition, and keep their order. A group can have as many working members as there are
-        /// partitions. More can be added later, but none can be taken away.
+        /// Records with the same key go to the same partition, and keep their order. A group can
+        /// have as many working members as there are partitions. More can be added later, but none
+        /// can be taken away.
         ///
         #[doc = setter_example!(broker)]
         /// let orders = broker.create_topic("orders", TopicOptions::new().partitions(3))?;
@@ -113,12 +117,13 @@ impl TopicOptions {
 
         /// The size in bytes at which a partition begins a new file.
         ///
-        /// The size must be between 4 KiB and 1 GiB. The default is 64 MiB, or less if a limit needs
-        /// that: a quarter of a [`Retention::Bytes`], and a quarter of the partition's share of
-        /// [`disk_bytes_max`](crate::BrokerOptions::disk_bytes_max).
+        /// The size must be between 4 KiB and 1 GiB. The default is 64 MiB, or less if a limit
+        /// needs that: a quarter of a [`Retention::Bytes`], and a quarter of the partition's share
+        /// of [`disk_bytes_max`](crate::BrokerOptions::disk_bytes_max).
         ///
         #[doc = setter_example!(broker)]
-        /// let log = broker.create_topic("photos", TopicOptions::new().segment_bytes_max(4096))?.partition(0)?;
+        /// let options = TopicOptions::new().segment_bytes_max(4096);
+        /// let log = broker.create_topic("photos", options)?.partition(0)?;
         /// log.append([Record::new(&[0; 3000])]).wait()?;
         /// log.append([Record::new(&[0; 3000])]).wait()?;
         /// assert_eq!(log.stats()?.segment_count, 2);
@@ -130,13 +135,16 @@ impl TopicOptions {
         ///
         /// The default is 7 days. The age must be at least a second.
         ///
-        /// Only complete files are deleted, so records may stay this much longer than their retention says.
-        /// If the age of the retention is shorter, a new file begins at that age.
+        /// Only complete files are deleted, so records may stay this much longer than their
+        /// retention says. If the age of the retention is shorter, a new file begins at that age.
         ///
         #[doc = setter_example!()]
-        /// // Records have to be gone after 30 days: 29 days of retention, and one day for the file.
+        /// // Records have to be gone after 30 days: 29 days of retention, and one day for the
+        /// // file.
         /// let day = Duration::from_secs(86_400);
-        /// let options = TopicOptions::new().retention(Retention::Age(29 * day)).segment_age_max(day);
+        /// let options = TopicOptions::new()
+        ///     .retention(Retention::Age(29 * day))
+        ///     .segment_age_max(day);
         #[doc = example!(end)]
         #[doc(alias = "segment.ms")]
         segment_age_max: Duration => segment_age_max;
@@ -146,8 +154,10 @@ impl TopicOptions {
         /// The default is 1 MiB. The size must be between 1 KiB and 64 MiB.
         ///
         #[doc = setter_example!(broker)]
-        /// let log = broker.create_topic("notes", TopicOptions::new().batch_bytes_max(1024))?.partition(0)?;
-        /// assert_eq!(log.append([Record::new(&[0; 2000])]).wait().unwrap_err().kind(), ErrorKind::TooLarge);
+        /// let options = TopicOptions::new().batch_bytes_max(1024);
+        /// let log = broker.create_topic("notes", options)?.partition(0)?;
+        /// let error = log.append([Record::new(&[0; 2000])]).wait().unwrap_err();
+        /// assert_eq!(error.kind(), ErrorKind::TooLarge);
         #[doc = example!(end)]
         #[doc(alias = "max.message.bytes")]
         batch_bytes_max: u32 => batch_bytes_max;
@@ -169,8 +179,10 @@ impl TopicOptions {
         /// The default is that all records stay.
         ///
         #[doc = setter_example!()]
-        /// // Only the last price of each product matters. Readers have a day to see that a product was deleted.
-        /// let options = TopicOptions::new().compaction(Compaction::ByKey(Duration::from_secs(86_400)));
+        /// // Only the last price of each product matters. Readers have a day to see that a product
+        /// // was deleted.
+        /// let day = Duration::from_secs(86_400);
+        /// let options = TopicOptions::new().compaction(Compaction::ByKey(day));
         #[doc = example!(end)]
         #[doc(alias = "cleanup.policy")]
         compaction: Compaction => compaction;
@@ -180,8 +192,8 @@ impl TopicOptions {
         /// After this time a compaction begins, even if little has changed or the partition is not
         /// used. It includes the last segment, and records that
         /// [`delete_records`](crate::Partition::delete_records) has left at the start of a file.
-        /// Allow for the time that it takes to read the partition. A tombstone itself, with its key,
-        /// stays for the time of [`Compaction::ByKey`] after that.
+        /// Allow for the time that it takes to read the partition. A tombstone itself, with its
+        /// key, stays for the time of [`Compaction::ByKey`] after that.
         ///
         /// The default is 7 days for a topic that is compacted by key, and no limit for others. The
         /// time must be at least a second. [`Partition::compact`](crate::Partition::compact) does
@@ -213,14 +225,16 @@ impl TopicOptions {
         /// The default is [`Durability::Durable`].
         ///
         #[doc = setter_example!(broker)]
-        /// let log = broker.create_topic("clicks", TopicOptions::new().durability(Durability::Written))?.partition(0)?;
+        /// let options = TopicOptions::new().durability(Durability::Written);
+        /// let log = broker.create_topic("clicks", options)?.partition(0)?;
         /// log.append([Record::new("home")]).wait()?; // does not wait for the disk
         /// assert_eq!((log.log_end_offset(), log.durable_offset()), (1, 0));
         #[doc = example!(end)]
         #[doc(alias = "acks")]
         durability: Durability => durability;
 
-        /// The level that a record needs before [`Partition::read`](crate::Partition::read) returns it.
+        /// The level that a record needs before [`Partition::read`](crate::Partition::read) returns
+        /// it.
         ///
         /// The default is [`Durability::Durable`]: a record that was returned is never lost.
         ///
@@ -228,7 +242,8 @@ impl TopicOptions {
         /// [`read_level`](crate::ConsumerOptions::read_level).
         ///
         #[doc = setter_example!(broker)]
-        /// let log = broker.create_topic("clicks", TopicOptions::new().read_level(Durability::Written))?.partition(0)?;
+        /// let options = TopicOptions::new().read_level(Durability::Written);
+        /// let log = broker.create_topic("clicks", options)?.partition(0)?;
         /// log.append_with(Durability::Written, [Record::new("home")]).wait()?;
         /// assert_eq!(log.read(0).next().unwrap()?.len(), 1);
         /// assert_eq!(log.durable_offset(), 0); // reading has not caused a sync
@@ -252,7 +267,7 @@ impl TopicOptions {
         self.compaction_lag_max.or(default)
     }
 
-    /// Whether time or the size of a partition can make records go.
+    /// Whether records can be removed because of their age or the size of the partition.
     pub(crate) fn removes_records(&self) -> bool {
         self.retention != Retention::Forever || self.compaction_lag().is_some()
     }
@@ -299,7 +314,7 @@ impl TopicOptions {
 
     /// The options that differ from `other`: their names in the topic's file, and both values.
     pub(crate) fn differences(self, other: Self) -> Vec<(String, String, String)> {
-        // The stored form, because a topic keeps its durations only in milliseconds.
+        // Compare the stored form, because a topic keeps its durations only in milliseconds.
         let [own, other] = [self, other].map(|it| serde_json::json!(FlatOptions::from(it)));
         let show = |value: &Value| match value {
             Value::Null => "none".to_owned(),
@@ -334,7 +349,7 @@ impl TopicOptions {
         let version = title
             .strip_prefix(TITLE)
             .and_then(|it| it.parse::<u32>().ok());
-        // Before the checksum, which another version may compute in another way.
+        // Check the version first: another version may compute the checksum differently.
         if let Some(version) = version.filter(|version| *version != VERSION) {
             bail!(
                 Unsupported,
@@ -419,8 +434,8 @@ impl Retention {
     ///
     /// The time while the log is closed counts as well, up to a limit for each restart. The limit
     /// is a quarter of this age, or of the time for which tombstones stay if that is shorter, and
-    /// at least a second. So a clock that is set does not make fresh records old. While the
-    /// computer sleeps, records do not become older.
+    /// at least a second. So setting the system clock forward does not expire fresh records. While
+    /// the computer sleeps, records do not become older.
     #[doc(alias = "retention.ms")]
     pub const fn Age(age: Duration) -> Self {
         Self {
@@ -471,7 +486,8 @@ impl Retention {
 ///
 /// let broker = BrokerOptions::new().open_in_memory()?;
 /// let a_day = Duration::from_secs(86_400);
-/// let prices = broker.create_topic("prices", TopicOptions::new().compaction(Compaction::ByKey(a_day)))?;
+/// let options = TopicOptions::new().compaction(Compaction::ByKey(a_day));
+/// let prices = broker.create_topic("prices", options)?;
 /// prices.partition(0)?.append([Record::new("42").key("apple")]).wait()?;
 ///
 /// // A record without a key is refused.
@@ -494,15 +510,15 @@ pub enum Compaction {
     /// that readers see it. A reader that begins at the start of the log ends with the last value
     /// of each key. If it is so slow that it would miss a tombstone, it gets
     /// [`OutOfRange`](crate::ErrorKind::OutOfRange) and has to begin again. Consumers do that by
-    /// themselves: see [`reset_below_start`](crate::ConsumerOptions::reset_below_start). That is a
-    /// `tracing` warning. A group stores what the check needs with its offsets, so it also works
-    /// after a rebalance or a restart. It begins anew when a consumer seeks forward or a
-    /// [`Reader`](crate::Reader) is moved. After a restart or in another process less is known, and
-    /// a reader may have to begin again although it has missed none.
+    /// themselves: see [`reset_below_start`](crate::ConsumerOptions::reset_below_start). They emit
+    /// a `tracing` warning then. A group stores what the check needs with its offsets, so it also
+    /// works after a rebalance or a restart. The check starts over when a consumer seeks forward or
+    /// a [`Reader`](crate::Reader) is moved. After a restart or in another process less is known,
+    /// and a reader may have to begin again although it has missed none.
     ///
-    /// Before that deadline, the last segment is not compacted. A new file is written before the
-    /// old ones are removed, which takes space for a moment. Small files are merged unless records
-    /// are deleted by their age.
+    /// Until `compaction_lag_max` has passed, the last segment is not compacted. A new file is
+    /// written before the old ones are removed, which takes space for a moment. Small files are
+    /// merged unless records are deleted by their age.
     ///
     /// Records without a key are refused. Those that were there before stay.
     #[doc(alias = "compact")]

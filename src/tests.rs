@@ -1,6 +1,8 @@
-//! A process reads while another one changes the log. Two threads play them, and take turns between two operations of the disk.
+//! A process reads while another one changes the log. Two threads simulate the processes. Only one
+//! runs at a time, and they switch between disk operations.
 //!
-//! The seed decides when they do that. So each failure can be repeated, and no race is too short to be found.
+//! The seed decides when the threads switch. So each failure can be repeated, and no race is too
+//! short to be found.
 
 use crate::disk::{Fault, Operation, SimDisk, sim::BEFORE_OPERATION};
 use crate::error::unless;
@@ -15,7 +17,8 @@ use std::time::Duration;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// From now on, this thread lets the other one run before some operations of the disk. When one thread ends, the other one goes on alone.
+/// From now on, this thread lets the other one run before some operations of the disk. When one
+/// thread ends, the other one goes on alone.
 fn take_turns(give: Sender<()>, take: Receiver<()>, mut random: Rng) {
     let turn_len = 1 << random.u32(..8);
     BEFORE_OPERATION.set(Some(Box::new(move || {
@@ -51,7 +54,7 @@ fn in_turns(
     })
 }
 
-/// The time of each record is its offset, and its value tells the topic.
+/// The time of each record is its offset, and its value identifies the topic.
 fn append(log: &Partition, topic_id: u128, random: &mut Rng) -> Result<()> {
     for _ in 0..random.u32(1..12) {
         let (key, value) = ([random.u8(..8)], vec![topic_id as u8; random.usize(..900)]);
@@ -118,8 +121,8 @@ fn read_partition(seed: u64) -> Result<()> {
     });
     let mut log = options.clone().open_in(disk.root())?;
     (0..random.u8(..8)).try_for_each(|_| append(&log, 0, &mut random))?;
-    let open_beside = || options.clone().open_with(disk.root(), None);
-    let mut beside = open_beside()?;
+    let open_viewer = || options.clone().open_with(disk.root(), None);
+    let mut read_only = open_viewer()?;
 
     let write = |random: &mut Rng| {
         let offset = random.u64(log.log_start_offset()..=log.log_end_offset());
@@ -158,24 +161,24 @@ fn read_partition(seed: u64) -> Result<()> {
         result
     };
     let read = |random: &mut Rng| match random.u8(..6) {
-        0 => open_beside().map(|opened| beside = opened),
-        1 => beside.last_record().map(drop),
-        2 => beside
+        0 => open_viewer().map(|opened| read_only = opened),
+        1 => read_only.last_record().map(drop),
+        2 => read_only
             .offset_for_time(Timestamp::from_millis(random.i64(0..80)))
             .map(drop),
-        3 => verify(&beside),
-        _ => unless(ErrorKind::OutOfRange, contents(&beside, 0)).map(|all| match all {
+        3 => verify(&read_only),
+        _ => unless(ErrorKind::OutOfRange, contents(&read_only, 0)).map(|all| match all {
             Some(all) => assert!(all.is_sorted_by(|a, b| a.0 + 1 == b.0 || compacts && a.0 < b.0)),
             None => assert!(compacts || truncates || deletes || fails),
         }),
     };
     in_turns(random, write, read)?;
     if fails {
-        // The reader hears of lost records by the next sync at the latest.
+        // The reader learns of lost records by the next sync at the latest.
         log.flush().wait()?;
     }
-    let (mut found, expected) = (contents(&beside, 0)?, contents(&log, 0)?);
-    // A compaction that has failed can leave the old files beside the new one.
+    let (mut found, expected) = (contents(&read_only, 0)?, contents(&log, 0)?);
+    // A failed compaction can leave the old files next to the new one.
     found.retain(|record| !(fails && compacts) || expected.contains(record));
     assert_eq!(found, expected, "seed {seed}");
     Ok(())
@@ -201,8 +204,8 @@ fn read_broker(seed: u64) -> Result<()> {
         .segment_bytes_max(4096)
         .compaction(Compaction::ByKey(HOUR));
     let log = broker.create_topic("kept", settings)?.partition(0)?;
-    let beside = options().open_with(disk.root(), None)?;
-    let mut table = Table::open(&beside.topic("kept")?)?;
+    let read_only = options().open_with(disk.root(), None)?;
+    let mut table = Table::open(&read_only.topic("kept")?)?;
     let write = |random: &mut Rng| match random.u8(..12) {
         0 | 1 => broker
             .ensure_topic("other", settings)
@@ -227,16 +230,16 @@ fn read_broker(seed: u64) -> Result<()> {
         _ => append(&log, 0, random),
     };
     let read = |random: &mut Rng| match random.u8(..8) {
-        0 => beside
+        0 => read_only
             .topics()
             .map(|names| assert!(names == ["kept"] || names == ["kept", "other"])),
-        1 => beside.stats()?.remove(0).1.map(drop),
-        2 => beside
+        1 => read_only.stats()?.remove(0).1.map(drop),
+        2 => read_only
             .groups()?
             .iter()
-            .try_for_each(|name| beside.describe_group(name).map(drop)),
-        3 => verify(&beside.topic("kept")?.partition(0)?),
-        4 | 5 => unless(ErrorKind::OutOfRange, read_other(&beside)).map(drop),
+            .try_for_each(|name| read_only.describe_group(name).map(drop)),
+        3 => verify(&read_only.topic("kept")?.partition(0)?),
+        4 | 5 => unless(ErrorKind::OutOfRange, read_other(&read_only)).map(drop),
         _ => table.update(),
     };
     in_turns(Rng::with_seed(seed), write, read)?;
@@ -247,7 +250,7 @@ fn read_broker(seed: u64) -> Result<()> {
         (0..8).all(|key| table.latest(&[key]) == expected.latest(&[key])),
         "seed {seed}"
     );
-    assert_eq!(read_other(&beside)?, read_other(&broker)?, "seed {seed}");
+    assert_eq!(read_other(&read_only)?, read_other(&broker)?, "seed {seed}");
     Ok(())
 }
 
@@ -269,7 +272,8 @@ fn another_process_finds_no_damage_at_any_moment() {
     );
 }
 
-/// These seeds have found faults. Other operations of the disk would give them another meaning, so `tests/planted.txt` has those faults.
+/// These seeds have found bugs. A change in the sequence of disk operations changes what a seed
+/// tests, so `tests/planted.txt` also has those bugs.
 #[test]
 fn another_process_finds_no_damage_at_rare_moments() {
     [1496, 2863, 3515, 22_341, 42_776, 98_905]
@@ -277,9 +281,11 @@ fn another_process_finds_no_damage_at_rare_moments() {
         .for_each(read_both);
 }
 
-/// Records are appended before one operation of `look`, and a failed sync can lose them before a later one. Returns whether `look` came so far.
+/// Runs `query` in a read-only process. Records are appended before its disk operation `append_at`,
+/// and a failed sync can lose them before `lose_at`. Returns whether `query` reached that
+/// operation.
 fn lose_records_during(
-    look: fn(&Partition) -> Result<()>,
+    query: fn(&Partition) -> Result<()>,
     append_at: u64,
     lose_at: u64,
 ) -> Result<bool> {
@@ -293,7 +299,7 @@ fn lose_records_during(
         .clock(Clock::manual(Timestamp::default()));
     let log = options.clone().open_in(disk.root())?;
     append(&log, 0, &mut random).and_then(|()| log.flush().wait())?;
-    let (beside, writer) = (options.clone().open_with(disk.root(), None)?, log.clone());
+    let (read_only, writer) = (options.clone().open_with(disk.root(), None)?, log.clone());
     BEFORE_OPERATION.set(Some(Box::new(move || {
         if operation == append_at {
             while writer.log_end_offset() <= 30 {
@@ -312,7 +318,7 @@ fn lose_records_during(
         }
         operation += 1;
     })));
-    let result = look(&beside);
+    let result = query(&read_only);
     BEFORE_OPERATION.take();
     result
         .map(|()| log.has_failed())
@@ -327,10 +333,10 @@ fn another_process_does_not_miss_records_that_come_and_go() -> Result<()> {
     };
     let find_last = |log: &Partition| log.last_record().map(|found| assert!(found.is_some()));
     let step = size(7, 2, 1);
-    for look in [verify, find_time, find_last] {
+    for query in [verify, find_time, find_last] {
         for append_at in (0..).step_by(step as usize) {
             let mut lose_at = append_at + 1;
-            while lose_records_during(look, append_at, lose_at)? {
+            while lose_records_during(query, append_at, lose_at)? {
                 lose_at += step;
             }
             if lose_at == append_at + 1 {
@@ -344,12 +350,13 @@ fn another_process_does_not_miss_records_that_come_and_go() -> Result<()> {
 #[test]
 fn another_process_does_not_mix_up_two_topics_of_one_name() -> Result<()> {
     for (pause, is_synced) in [(0, false), (0, true), (1, false)] {
-        // The topic is deleted before this operation of the reader, and created again after the pause.
+        // The topic is deleted before this operation of the reader, and created again after the
+        // pause.
         for moment in 1.. {
             let (disk, options) = (SimDisk::new(1), || {
                 Broker::options().maintenance(Maintenance::Manual).seed(1)
             });
-            let (broker, beside) = (
+            let (broker, read_only) = (
                 options().open_in(disk.root())?,
                 options().open_with(disk.root(), None)?,
             );
@@ -377,9 +384,9 @@ fn another_process_does_not_mix_up_two_topics_of_one_name() -> Result<()> {
                     create(&broker, 2).unwrap();
                 }
             })));
-            read_other(&beside)?;
+            read_other(&read_only)?;
             BEFORE_OPERATION.take();
-            if beside
+            if read_only
                 .topic("other")
                 .is_ok_and(|topic| topic.id() == first_id)
             {
@@ -434,7 +441,8 @@ fn viewer_before(change: u8, disk: &SimDisk) -> Result<(Broker, Viewer)> {
     Ok((writer, viewer))
 }
 
-/// Each operation of each call fails: once, twice, or from then on. The call fails or is right, and the next one is right.
+/// Each operation of each call fails: once, twice, or from then on. The call fails or is right, and
+/// the next one is right.
 #[test]
 fn a_reader_gives_no_old_answer_if_the_disk_fails() -> Result<()> {
     let calls: [fn(&mut Viewer) -> Result<u64>; 10] = [
@@ -550,7 +558,8 @@ fn a_reader_gets_no_record_of_a_later_topic_if_the_disk_fails() -> Result<()> {
     Ok(())
 }
 
-/// A log with one durable record and two large ones that are only written, and a process that reads it.
+/// A log with one durable record and two large ones that are only written, and a process that reads
+/// it.
 fn with_unsynced_records(disk: &SimDisk) -> Result<(Partition, Partition)> {
     let options = Partition::options()
         .maintenance(Maintenance::Manual)
@@ -570,8 +579,8 @@ fn a_reader_hears_of_lost_records_if_the_first_reopen_fails() -> Result<()> {
     let mut losses = 0;
     for (seed, count) in (0..8).flat_map(|seed| (0..40).map(move |count| (seed, count))) {
         let disk = SimDisk::new(seed);
-        let (log, beside) = with_unsynced_records(&disk)?;
-        let mut reader = beside.read(3).level(Durability::Written);
+        let (log, read_only) = with_unsynced_records(&disk)?;
+        let mut reader = read_only.read(3).level(Durability::Written);
         disk.inject(Fault::new(Operation::Sync));
         log.flush().wait().unwrap_err();
         disk.inject(Fault::new(Operation::Any).after(count));
@@ -596,13 +605,13 @@ fn a_reader_skips_nothing_with_an_index_of_lost_records() -> Result<()> {
     // With one of these lengths, the last batch begins where a lost one did.
     for len in (8950..9000).step_by(4) {
         let disk = SimDisk::new(1);
-        let (log, beside) = with_unsynced_records(&disk)?;
+        let (log, read_only) = with_unsynced_records(&disk)?;
         (0..5).try_for_each(|_| {
             log.append_with(Durability::Written, [Record::new("b")])
                 .wait()
                 .map(drop)
         })?;
-        assert_eq!(beside.log_end_offset(), 8);
+        assert_eq!(read_only.log_end_offset(), 8);
         disk.inject(Fault::new(Operation::Sync));
         log.close().unwrap_err();
         // The disk only loses them by chance.
@@ -618,7 +627,7 @@ fn a_reader_skips_nothing_with_an_index_of_lost_records() -> Result<()> {
         );
         log.append([Record::new("d")]).wait()?;
         assert_eq!(
-            beside.read(2).next().unwrap()?.first().unwrap().offset(),
+            read_only.read(2).next().unwrap()?.first().unwrap().offset(),
             2,
             "with {len} bytes"
         );

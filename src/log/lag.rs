@@ -15,8 +15,9 @@ use std::time::Duration;
 #[derive(Clone, Copy)]
 pub(super) struct LagTracker {
     opened_at: u32,
-    /// No obsolete record has been so since before this time. `None`: the files were not read yet.
-    /// It only grows, so the files are read only when the deadline seems to have come.
+    /// A lower bound for the time at which any record in the files became obsolete. `None`: the
+    /// files were not read yet. The bound only grows, so the files are read again only when the
+    /// deadline that follows from it has passed.
     obsolete_since: Option<i64>,
     /// The records that were deleted before this time are erased.
     erased_at: Option<u32>,
@@ -44,7 +45,7 @@ impl LagTracker {
         }
     }
 
-    /// Notes that all records are erased which were deleted before `time`.
+    /// Records that all records deleted before `time` have been erased.
     pub(super) fn note_erasure(&mut self, time: u32) {
         self.erased_at = Some(time);
     }
@@ -52,7 +53,7 @@ impl LagTracker {
     /// Finds the oldest record that is deleted, or that may replace another one. Returns its
     /// offset, and the earliest time at which it can have made a record obsolete.
     fn find_oldest(&self, log: &Log, compacted_to: u64) -> Result<Option<(u64, i64)>> {
-        // This keeps truncations out, which would look like damage.
+        // Block truncations: a concurrent one would look like damage.
         let _truncations = log.bounds.truncations.read();
         let deleted = first_deleted(log)?.map(|(offset, frames, time)| {
             let appended = self.append_time(log, &frames, time);

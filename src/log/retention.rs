@@ -14,15 +14,15 @@ fn expired(
     segments: impl Iterator<Item = SegmentFacts> + Clone,
 ) -> usize {
     let Retention { age, bytes } = retention;
-    let mut rest: u64 = if bytes.is_some() {
+    let mut kept_bytes: u64 = if bytes.is_some() {
         segments.clone().map(|segment| segment.bytes).sum()
     } else {
         0
     };
     let is_expired = |segment: &SegmentFacts| {
-        rest = rest.saturating_sub(segment.bytes);
+        kept_bytes = kept_bytes.saturating_sub(segment.bytes);
         let segment_age = Duration::from_secs(now.saturating_sub(segment.last_append).into());
-        age.is_some_and(|age| segment_age > age) || bytes.is_some_and(|bytes| rest >= bytes)
+        age.is_some_and(|age| segment_age > age) || bytes.is_some_and(|bytes| kept_bytes >= bytes)
     };
     segments.take_while(is_expired).count()
 }
@@ -32,7 +32,7 @@ pub(super) fn apply(upkeep: &mut UpkeepGuard<'_>) -> Result<Option<Duration>> {
     let log = upkeep.log;
     let retention = log.settings.get().retention;
     if retention == Retention::Forever || log.is_replica() {
-        // The leader decides for all replicas. Each has to keep storing its clock, though.
+        // The leader decides for all replicas. A replica still has to store its clock regularly.
         return Ok(retention.age());
     }
     // Read first, so that records which are appended from now on stay.
@@ -170,7 +170,6 @@ mod tests {
         expired(retention, 100 * HOUR, segments.iter().map(facts))
     }
 
-    // SEMANTICS 17
     #[test]
     fn retention_by_size_leaves_at_least_that_much() {
         let segments = [(100, 0), (100, 0), (100, 0), (50, 0)];
@@ -191,7 +190,6 @@ mod tests {
         }
     }
 
-    // SEMANTICS 17
     #[test]
     fn only_the_oldest_segments_go() {
         let day = Retention::Age(Duration::from_secs(86_400));

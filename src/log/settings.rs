@@ -7,7 +7,7 @@ use crate::{Error, Result};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 
-/// The names of the topics that annals makes for itself begin like this.
+/// The prefix of the names of internal topics.
 pub(crate) const INTERNAL_PREFIX: &str = "__annals.";
 
 pub(crate) fn is_internal_name(topic: &str) -> bool {

@@ -19,7 +19,7 @@ struct ProducerErrors {
 }
 
 impl UnreportedErrors {
-    /// Notes a producer's error. If the producer is never flushed, closing the log returns it.
+    /// Records a producer's error. If the producer is never flushed, closing the log returns it.
     pub(crate) fn add_of_producer(&self, error: &Error) {
         let mut errors = self.of_producers.lock();
         errors.count += 1;
