@@ -9,9 +9,11 @@
 //! ```
 //!
 //! Results are sent when their checkpoint is durable. After a crash, the last checkpoint says which
-//! results should be there. Whatever lies behind it is cut off: nobody has seen anything of it.
+//! results should be there. Records after it are truncated. That is safe, because none of their
+//! results were sent.
 //!
-//! From time to time, a *snapshot* has all states, and the older checkpoints are deleted.
+//! From time to time, the task writes a *snapshot*, a checkpoint with all states. Then the older
+//! checkpoints are deleted.
 
 use super::output::{BATCH_BYTES, Destination};
 use super::state::{Extent, Migrations, State, Store};
@@ -23,13 +25,14 @@ use crate::{Error, Result};
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// The header of a batch of results: `TOPIC PARTITION OFFSET`. The results will not get smaller
-/// offsets than this one.
+/// The header of a batch of results: `TOPIC PARTITION OFFSET`. `OFFSET` is a lower bound for the
+/// offsets that the results will get.
 const TO_HEADER: &str = "annals.to";
 /// The header of a state whose key has a timer, in milliseconds since 1970.
 const TIMER_HEADER: &str = "annals.timer";
 
-/// A snapshot is due when the log is so many times as large as the last one, plus some slack.
+/// A snapshot is due when the log is this many times as large as the last snapshot, plus some
+/// slack.
 const SNAPSHOT_FACTOR: u64 = 4;
 /// Results and replaced states are erased after this time, because the user may have deleted them.
 const OUTDATED_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -39,16 +42,16 @@ pub(super) struct Changelog {
     last: Checkpoint,
     /// Records that are not appended yet.
     batch: Batch,
-    /// What was appended last. The log has to end there, since nobody else may write to it.
+    /// The last append. The log has to end there, because only this task writes to it.
     appended: Appended,
     /// The bytes since the start of the last snapshot, and those of the snapshot.
     bytes: u64,
     snapshot_bytes: u64,
-    /// Since when the log has results, or states that may have been replaced.
+    /// The time since which the log has held results, or states that may have been replaced.
     outdated_since: Option<Timestamp>,
 }
 
-/// What a task begins with.
+/// What a task restores from its changelog.
 pub(super) struct Restored<S> {
     pub(super) changelog: Changelog,
     pub(super) store: Store<S>,
@@ -60,13 +63,13 @@ pub(super) struct Restored<S> {
 pub(super) struct StoredResults {
     pub(super) topic: String,
     pub(super) partition: u32,
-    /// If they were sent, they are behind this offset.
+    /// If the results were sent, they are at or after this offset.
     pub(super) from: u64,
     pub(super) batches: Vec<Records>,
 }
 
 impl Changelog {
-    /// Reads the last checkpoint and the states, and cuts off an unfinished checkpoint.
+    /// Reads the last checkpoint and the states, and truncates an unfinished checkpoint.
     ///
     /// # Errors
     /// `Corrupt` if a part of the checkpoints is missing. `Unsupported` if the program cannot read
@@ -76,7 +79,7 @@ impl Changelog {
         migrations: &Migrations<'_, S>,
     ) -> Result<Restored<S>> {
         if log.has_failed() {
-            // Nobody else writes here, so nobody else would do it.
+            // The log is internal, so the user cannot be expected to reopen it.
             log.reopen()?;
         }
         let last = Checkpoint::find_last(&log)?;
@@ -126,7 +129,7 @@ impl Changelog {
             return Err(missing(&log, log.log_end_offset()));
         }
         if log.log_start_offset() < last.snapshot_start {
-            // The process has ended between a snapshot and the deletion of what it replaces.
+            // The process stopped after a snapshot, before it deleted the older checkpoints.
             log.delete_here(last.snapshot_start)?;
         }
         let changelog = Self {
@@ -210,7 +213,8 @@ impl Changelog {
         self.outdated_since.map(|since| since + OUTDATED_AGE_MAX)
     }
 
-    /// Writes all states into a new file, and deletes the old files. All results have to be sent.
+    /// Writes all states into a new file, and deletes the old files. All results must have been
+    /// sent.
     pub(super) fn snapshot<S: State>(
         &mut self,
         store: &mut Store<S>,
@@ -250,7 +254,7 @@ impl Changelog {
     }
 }
 
-/// What a record takes in the log, about.
+/// The approximate size of a record in the log.
 fn stored_len(key: Option<&[u8]>, value: &[u8]) -> u64 {
     const OVERHEAD: usize = 16;
     (key.map_or(0, <[u8]>::len) + value.len() + OVERHEAD) as u64
@@ -260,7 +264,7 @@ fn missing(log: &Partition, offset: u64) -> Error {
     error!(
         Corrupt,
         "{}: the checkpoints lack the record at offset {offset}, so states are lost. Restore the \
-         topic from a backup, or begin anew with `delete_process`",
+         topic from a backup, or start over with `delete_process`",
         log.id()
     )
 }
@@ -268,7 +272,7 @@ fn missing(log: &Partition, offset: u64) -> Error {
 fn foreign(record: &RecordRef<'_>) -> Error {
     error!(
         Corrupt,
-        "{} at offset {}: this record is no part of a checkpoint",
+        "{} at offset {}: this record is not part of a checkpoint",
         record.topic_partition(),
         record.offset()
     )
@@ -291,7 +295,8 @@ pub(crate) fn parse_destination(record: &RecordRef<'_>) -> Option<(TopicPartitio
     Some((partition, to.next()?.parse().ok()?))
 }
 
-/// Adds the batch in a record to the results of its partition. These follow each other in the log.
+/// Adds the batch in a record to the results of its partition. The batches for one partition are
+/// adjacent in the log.
 fn add_results(record: &RecordRef<'_>, all: &mut Vec<StoredResults>) -> Result<()> {
     let parse = || {
         let (to, from) = parse_destination(record)?;

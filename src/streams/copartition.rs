@@ -1,4 +1,4 @@
-//! Notices if the inputs of a join do not have their keys in the same partitions.
+//! Detects if the inputs of a join do not have their keys in the same partitions.
 //!
 //! Any partitioner is fine as long as all inputs use it. So this compares the inputs with each
 //! other, on a sample of the keys.
@@ -20,8 +20,8 @@ pub(super) struct KeySample {
 
 struct Sighting {
     key: Box<[u8]>,
-    /// `None` if the key says nothing: one input has it in several partitions, as a table that is
-    /// written to all partitions has.
+    /// `None` if the key proves nothing, because one input has it in several partitions. An example
+    /// is a table that is written to all partitions.
     partition: Option<u32>,
     /// The index of the input. `None`: the key was found among the stored states.
     input: Option<usize>,

@@ -1,4 +1,4 @@
-//! How a state becomes bytes and comes back: CBOR, with checks that nothing gets lost on the way.
+//! The encoding of states: CBOR, with checks that decoding loses nothing.
 
 use super::BoxError;
 use ciborium::Value;
@@ -22,8 +22,8 @@ pub(super) fn is_encoded_as(state: &impl Serialize, bytes: &[u8], scratch: &mut 
 
 /// Decodes a state, and fails if that loses a part of it.
 ///
-/// serde passes over a field that the type lacks. So the state is encoded again, and has to have
-/// all values that were stored, under the same names.
+/// serde ignores a field that the type lacks. So the state is encoded again, and has to have all
+/// values that were stored, under the same names.
 pub(super) fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
     let state = parse(bytes)?;
     let mut again = Vec::with_capacity(bytes.len());
@@ -50,7 +50,7 @@ pub(super) fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T,
 }
 
 fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
-    // A text has to fit into this buffer.
+    // The decoder needs a buffer that can hold the longest string.
     let mut scratch = vec![0; bytes.len()];
     ciborium::de::from_reader_with_buffer(bytes, &mut scratch).map_err(|error| match error {
         ciborium::de::Error::Semantic(_, message) => message.into(),
@@ -61,7 +61,7 @@ fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
 /// Visits the numbers, texts and other plain values in a state.
 ///
 /// `visit` gets a hash of the value and of the keys of all maps on the way to it, and the name of
-/// the nearest field. Places in arrays do not count, because a set has no fixed order.
+/// the nearest field. Positions in arrays are ignored, because a set has no fixed order.
 fn for_each_leaf(state: &Value, visit: &mut dyn FnMut(u64, Option<&str>)) -> Result<(), BoxError> {
     let mut bytes = Vec::new();
     let mut hash = |path: u64, value: &Value| -> Result<u64, BoxError> {
@@ -78,7 +78,8 @@ fn for_each_leaf(state: &Value, visit: &mut dyn FnMut(u64, Option<&str>)) -> Res
             Value::Map(entries) => {
                 for (key, value) in entries {
                     if key.is_map() || key.is_array() {
-                        // Such a key may have changed harmlessly, as any other part.
+                        // A compound key may have changed compatibly, for example by a new field.
+                        // So visit its leaves instead of hashing its bytes.
                         to_visit.extend([(key, path, field), (value, path, field)]);
                     } else {
                         to_visit.push((value, hash(path, key)?, key.as_text().or(field)));
@@ -94,7 +95,7 @@ fn for_each_leaf(state: &Value, visit: &mut dyn FnMut(u64, Option<&str>)) -> Res
 
 /// The fields, variants and types that have occurred in states, as a Bloom filter.
 ///
-/// As a serializer, it walks through a state and returns whether that is encoded as null.
+/// As a serializer, it walks through a state and returns whether the state is encoded as null.
 pub(super) struct Shapes {
     bits: [u64; 64],
     has_news: bool,
@@ -210,7 +211,8 @@ impl ser::Serializer for &mut Shapes {
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<bool, Ambiguous> {
         if self.part("", value)? {
             return Err(Ambiguous::custom(format_args!(
-                "`Some` of an empty `{}` would come back as `None`: use a `bool` or an enum instead",
+                "`Some` of an empty `{}` would come back as `None`: use a `bool` or an enum \
+                 instead",
                 type_name::<T>()
             )));
         }

@@ -4,9 +4,9 @@
 //! another process writes to is a mix of sequences, one for each task of that process, and one for
 //! all other records. The merge always takes the earliest first record of all sequences.
 //!
-//! A sequence that has no record at hand has a *bound*: nothing earlier can come from it. The merge
-//! waits at the earliest bound. Each sequence has a position of its own, so records that are held
-//! back need neither be stored nor stay in memory: a sequence that falls behind reads them again.
+//! A sequence that has no buffered record has a *bound*: it will deliver no earlier record. The
+//! merge waits at the earliest bound. Each sequence has its own position. So records that are held
+//! back need not be stored or kept in memory: a sequence that falls behind reads them again.
 
 use super::operator::{Arrival, Functions, OnError, guard};
 use super::output::Source;
@@ -27,14 +27,15 @@ use std::time::Duration;
 
 /// The bytes of records that a process keeps for sequences that do not need them yet.
 const READ_AHEAD_BYTES_MAX: usize = 32 << 20;
-/// Beyond this, a task gives up all its records at the end of its turn.
+/// While the process buffers more than this, a task evicts records at the end of its turn.
 const BUFFERED_BYTES_MAX: usize = 48 << 20;
-/// What a decoded record takes beside its bytes, about.
+/// The approximate memory that a decoded record needs in addition to its bytes.
 const RECORD_OVERHEAD: usize = 96;
-/// So many following records are compared with a record whose time jumps ahead.
+/// The most following records that are compared with a record whose time jumps ahead.
 const LOOK_AHEAD_MAX: usize = 64;
-/// A record that is ahead of the clock keeps its place in the order, unless it is also so far ahead
-/// of the record before it. A series of wrong times would otherwise hold up all behind them.
+/// A record that is ahead of the clock keeps its place in the order, unless it is more than this
+/// ahead of both the clock and the previous record. A series of wrong times would otherwise block
+/// all records after them.
 const ORDERED_JUMP_MAX: Duration = Duration::from_secs(3600);
 /// With more sequences than this, a read has at most [`SMALL_READ_COUNT`] records, so that one read
 /// for each sequence fits into memory.
@@ -74,7 +75,7 @@ impl Drop for Chunk {
 #[derive(Clone, Copy)]
 struct Item {
     index: usize,
-    /// `None`: the user's function has not found its event time.
+    /// The event time. `None`: the user's `event_time` function has failed.
     time: Option<Timestamp>,
     /// The moment in the source header, in the sequences of a writer.
     moment: Moment,
@@ -94,13 +95,13 @@ struct Sequence {
     /// The time and moment of the next record, once they are known. They stay known when the record
     /// is evicted from `runs`.
     head: Option<Arrival>,
-    /// No record behind `scanned` has an earlier moment.
+    /// No record from `scanned` on has an earlier moment.
     scanned_moment: Moment,
-    /// No record behind the end of the input has an earlier moment.
+    /// No record that is appended to the input later has an earlier moment.
     frontier: Moment,
     /// The latest event time that was accepted.
     latest: Option<Timestamp>,
-    /// The first of the last event times, if they have all been ahead of the clock.
+    /// The earliest of the recent event times, if all of them were ahead of the clock.
     ahead: Option<Timestamp>,
     /// The last event time by which a record has been merged, also if it was ahead of the clock.
     last_ordered: Option<Timestamp>,
@@ -141,9 +142,10 @@ impl Sequence {
         self.latest.is_none_or(|latest| time - skew_max > latest)
     }
 
-    /// Decides what the event time of the first record means for the order and for the time.
+    /// Decides where the first record is merged, and how far it advances event time.
     ///
-    /// A record whose time seems to be wrong moves the time no further than the records behind it.
+    /// A record whose time seems to be wrong advances event time no further than the records that
+    /// follow it.
     #[inline]
     fn arrival(&mut self, time: Timestamp, turn: &Turn<'_>) -> Arrival {
         let (now, skew_max) = (turn.now, turn.settings.clock_skew_max);
@@ -165,7 +167,8 @@ impl Sequence {
             self.last_ordered = self.latest;
             return Arrival::at(time);
         }
-        // If the producer's clock is always ahead, its times count when ours has reached them.
+        // If the producer's clock is always ahead, its times count once the broker's clock has
+        // reached them.
         let first = self.ahead.map_or(time, |first| first.min(time));
         let is_reached = first <= time_max;
         self.ahead = Some(if is_reached { time } else { first });
@@ -184,8 +187,9 @@ impl Sequence {
 
     /// The earliest time of the following records, if they are before `time` without being late.
     ///
-    /// In a backlog, the clock has passed a wrong time, and only these records give it away. The
-    /// nearest ones decide, since all are later in the end. One alone may itself be the wrong one.
+    /// In a backlog, the clock may already have passed a wrong time, so only the following records
+    /// reveal it. The nearest ones decide by majority: distant records are later in any case, and a
+    /// single record may itself be the wrong one.
     fn contradiction(&self, time: Timestamp) -> Option<Timestamp> {
         let in_time = || {
             self.following_times()
@@ -201,13 +205,14 @@ impl Sequence {
         if majority > 0 { in_time().min() } else { None }
     }
 
-    /// The bound while records behind `scanned` are unread. It is never the end, so they get read.
+    /// The bound while there are unread records after `scanned`. It is never [`Moment::END`],
+    /// because the merge would then not read them.
     fn unread_bound(&self) -> Moment {
         let last_but_one = Moment::of_timer(Moment::END.time);
         self.scanned_moment.min(self.frontier).min(last_but_one)
     }
 
-    /// Frees the records of this sequence. They are read again when their turn comes.
+    /// Frees the records of this sequence. They are read again when the merge needs them.
     fn evict(&mut self) {
         self.scanned = self.position();
         self.scanned_moment = Moment::START;
@@ -215,14 +220,14 @@ impl Sequence {
     }
 }
 
-/// What a task knows during one turn.
+/// The context of one *turn*: the slice of a poll in which one task runs.
 pub(super) struct Turn<'a> {
     pub(super) settings: &'a Settings,
     /// The broker's clock.
     pub(super) now: Timestamp,
     /// With a waker, the task does not wait for the disk.
     pub(super) waker: Option<&'a Waker>,
-    /// Whether the task goes on if records were deleted before it has read them.
+    /// Whether the task continues if records were deleted before it has read them.
     pub(super) skips_deleted: bool,
 }
 
@@ -246,21 +251,24 @@ pub(super) struct Input {
     log: Partition,
     topic_id: u128,
     reader: Reader,
-    /// What the log had lost when the positions were last known to be good.
+    /// The log's revision when the positions were last known to be valid.
     revision: Revision,
-    /// The first one has the records of no writer. Those of the writers follow, by name and task.
+    /// The first sequence has the records that come from no known process. The sequences of the
+    /// writing processes follow, by name and task.
     sequences: Vec<Sequence>,
     /// For each writer, the range of its sequences.
     writers: BTreeMap<String, Range<usize>>,
     /// The end of the log before the outlook was taken. The outlook holds for these records.
     end_before_outlook: u64,
-    /// The end of the log after the outlook was taken. All results before the frontiers lie before.
+    /// The end of the log after the outlook was taken. All results that are earlier than the
+    /// frontiers have smaller offsets.
     end: u64,
     /// See [`Partition::may_lack_records`].
     lacks_records: bool,
     /// See [`InputPosition::stopped_at`].
     stopped_at: Option<u64>,
-    /// The end of all that was read, and the offsets before it that had no record.
+    /// The highest offset that reads have reached, and the number of offsets without a record that
+    /// they have passed since the last report.
     read_end: u64,
     gap_count: u64,
     /// There was a read in this turn.
@@ -332,7 +340,7 @@ impl Input {
         }
     }
 
-    /// Takes over the frontiers, and gives each task of a new writer a sequence.
+    /// Copies the frontiers from the outlook, and gives each task of a new writer a sequence.
     fn follow(&mut self, outlook: &Outlook) -> Result<()> {
         self.log.check_not_closed()?;
         let topic = self.topic().clone();
@@ -344,7 +352,7 @@ impl Input {
                 .get(&writer.name)
                 .map_or(0, |range| range.len());
             if known_count < writer.frontiers.len() {
-                // Until now, records of these tasks have counted as others.
+                // Until now, records of these tasks have belonged to the first sequence.
                 let mut position = self.position();
                 let offsets = position.writers.entry(writer.name.clone()).or_default();
                 offsets.resize(writer.frontiers.len(), position.others);
@@ -353,7 +361,7 @@ impl Input {
         }
         for sequence in &mut self.sequences {
             sequence.frontier = Moment::END;
-            // The clock or the following records may have changed what its time means.
+            // The clock or the following records may have changed whether the head's time is wrong.
             if !sequence.runs.is_empty() {
                 sequence.head.take_if(|head| head.is_wrong);
             }
@@ -367,14 +375,14 @@ impl Input {
             }
         }
 
-        // Before the end is looked at, so that a batch that is appended now is not missed.
+        // Check this before reading the end offset, so that a concurrent append is not missed.
         self.lacks_records = self.log.may_lack_records();
         self.end = self.log.log_end_offset();
         self.has_read = false;
         self.update_revision()
     }
 
-    /// Notes what the log has lost since the last turn, and fails if that was read already.
+    /// Updates the revision. Fails if the log has lost records that were read already.
     fn update_revision(&mut self) -> Result<()> {
         let positions = self.sequences.iter().map(Sequence::position);
         let present = self.reader.revision_at(positions.min().unwrap_or(0));
@@ -389,8 +397,8 @@ impl Input {
         if has_changed && read.is_truncated(&self.log) {
             bail!(
                 OutOfRange,
-                "{} was truncated after it was read up to offset {}. To go on, reset the offsets of \
-                 the group",
+                "{} was truncated after it was read up to offset {}. To continue, reset the \
+                 offsets of the group",
                 self.log.id(),
                 read.others
             );
@@ -442,7 +450,8 @@ impl Input {
         Ok(())
     }
 
-    /// Reads the next records for one sequence, and shares them with the others that are there too.
+    /// Reads the next records for one sequence, and shares them with the other sequences whose
+    /// positions are in the same range.
     ///
     /// Returns `false` if the records are not durable yet. Then the turn's waker is called later.
     fn read(&mut self, reading: usize, turn: &Turn<'_>) -> Result<bool> {
@@ -464,7 +473,7 @@ impl Input {
         }
         let records = match self.reader.next_before(end) {
             Err(error) if error.kind() == ErrorKind::OutOfRange && self.reader.has_missed_any() => {
-                return self.pass_deleted(from, turn).map(|()| true);
+                return self.skip_deleted(from, turn).map(|()| true);
             }
             records => records?.unwrap_or_default(),
         };
@@ -504,8 +513,8 @@ impl Input {
                 sequence.head = None;
             }
             sequence.scanned = to;
-            // The first sequence learns from the others. If the user's records are stored in the
-            // order of their times, one that lies behind a result is not earlier than that result.
+            // The first sequence takes its bound from the other sequences. If the user stores
+            // records in time order, a record after a result is not earlier than that result.
             let moment = match index {
                 0 => last_moment,
                 _ => items.last().map(|item| item.moment),
@@ -570,19 +579,20 @@ impl Input {
         find().unwrap_or(0)
     }
 
-    /// Deals with records that were deleted unread: the first ones, or tombstones.
-    fn pass_deleted(&mut self, from: u64, turn: &Turn<'_>) -> Result<()> {
+    /// Skips, or fails for, records that were deleted before they were read: the oldest records of
+    /// the log, or tombstones.
+    fn skip_deleted(&mut self, from: u64, turn: &Turn<'_>) -> Result<()> {
         let (id, start) = (self.log.id(), self.log.log_start_offset());
         let missed = if from < start {
             format!("the offsets from {from} to {start}")
         } else {
-            format!("tombstones behind offset {from}")
+            format!("tombstones after offset {from}")
         };
         if !turn.skips_deleted {
             bail!(
                 OutOfRange,
-                "{id}: {missed} were deleted before they were handled. To go on without them, reset \
-                 the offsets of the group, or choose another `on_error`"
+                "{id}: {missed} were deleted before they were handled. To continue without them, \
+                 reset the offsets of the group, or choose another `on_error`"
             );
         }
         tracing::warn!(
@@ -595,7 +605,7 @@ impl Input {
         for sequence in &mut self.sequences {
             sequence.scanned = sequence.scanned.max(start);
             if sequence.runs.is_empty() {
-                // It was evicted, and may be among the deleted records.
+                // The head was evicted, and may be among the deleted records.
                 sequence.head = None;
             }
         }
@@ -630,7 +640,8 @@ pub(super) struct Place {
 pub(super) struct Inputs(pub(super) Vec<Input>);
 
 impl Inputs {
-    /// Notes which records are stored. The outlook for the next turn has to be taken afterwards.
+    /// Records the end offsets of the inputs. The outlook for the next turn has to be taken
+    /// afterwards.
     pub(super) fn note_ends(&mut self) {
         for input in &mut self.0 {
             input.end_before_outlook = input.log.log_end_offset();
@@ -715,7 +726,7 @@ impl Inputs {
         })
     }
 
-    /// Notes that the function has failed for the first record of a sequence.
+    /// Records that the function has failed for the first record of a sequence.
     pub(super) fn stop_at(&mut self, place: Place) {
         let input = &mut self.0[place.input];
         input.stopped_at = Some(input.sequences[place.sequence].position());
@@ -766,7 +777,7 @@ impl Inputs {
             .flat_map(|input| input.sequences.iter().enumerate());
         let times = sequences.filter_map(|(index, sequence)| match index {
             0 => sequence.head?.time,
-            // The writer has reached this time. That of the result itself may be earlier.
+            // The writer has reached this time. The event time of the result itself may be earlier.
             _ => Some(sequence.head?.moment.time),
         });
         times.max()

@@ -12,7 +12,11 @@
 //! const MINUTE: Duration = Duration::from_secs(60);
 //!
 //! /// More than 1,000 on one card within a minute is an alert.
-//! fn detect(card: &mut Sliding<u64>, payment: &RecordRef<'_>, output: &mut Output<'_>) -> Result<()> {
+//! fn detect(
+//!     card: &mut Sliding<u64>,
+//!     payment: &RecordRef<'_>,
+//!     output: &mut Output<'_>,
+//! ) -> Result<()> {
 //!     let amount: u64 = payment.json()?;
 //!     let before: u64 = card.last(MINUTE, payment.timestamp()).sum();
 //!     card.push(payment.timestamp(), amount);
@@ -40,16 +44,16 @@
 //!
 //! If your records are stored in the order of their event times, the results are those of a plain
 //! loop over them in that order. This holds after pauses and crashes, with any number of threads,
-//! for several inputs, and through a chain of processes. [`Output::is_late`] tells of a record that
-//! is out of order.
+//! for several inputs, and through a chain of processes. [`Output::is_late`] identifies a record
+//! that is out of order.
 //!
 //! # Exactly once
 //!
 //! About ten times a second, the process stores a *checkpoint*: the next offset of each input, the
-//! states that have changed, and the results. It sends the results when the checkpoint is on the
-//! disk. After a crash, the next process of this name goes on at the last checkpoint, and sends
-//! those of its results that are missing. A function may run twice for a record, but only one run
-//! counts.
+//! states that have changed, and the results. It sends the results when the checkpoint is durable.
+//! After a crash, the next process of this name resumes at the last checkpoint, and sends the
+//! results of that checkpoint that are missing. A function may run twice for a record, but only one
+//! run counts.
 
 mod changelog;
 mod copartition;
@@ -150,7 +154,8 @@ impl ProcessOptions {
     /// partitions, and their producers need the same partitioner. The process checks both.
     ///
     #[doc = example!(process)]
-    /// broker.create_topic("refunds", TopicOptions::new())?.partition(0)?.append([Record::new("d")]).wait()?;
+    /// let refunds = broker.create_topic("refunds", TopicOptions::new())?;
+    /// refunds.partition(0)?.append([Record::new("d")]).wait()?;
     /// let mut process = broker.process("count").from(["orders", "refunds"]).build(count)?;
     /// while process.poll(Duration::ZERO)? > 0 {}
     /// assert_eq!(counts.partition(0)?.log_end_offset(), 4);
@@ -161,12 +166,13 @@ impl ProcessOptions {
         self
     }
 
-    /// Names all topics that the process sends to, before it has done so.
+    /// Declares in advance all topics that the process sends to.
     ///
     /// A process that reads such a topic waits for this one, so that its records stay in order.
-    /// annals learns the topics from the first results. Name them here if the first result may come
-    /// when the reader is at work already: if the reader has other inputs, or the topic other writers.
-    /// This also lets annals forget the topics of an earlier version of the program.
+    /// annals learns the topics from the first results. Declare them here if the reading process
+    /// may be handling records before the first result arrives. That can happen if the reader has
+    /// other inputs, or if the topic has other writers. This also lets annals forget the topics of
+    /// an earlier version of the program.
     #[must_use]
     pub fn to<N: Into<String>>(mut self, topics: impl IntoIterator<Item = N>) -> Self {
         self.settings.outputs = topics.into_iter().map(Into::into).collect();
@@ -176,7 +182,8 @@ impl ProcessOptions {
     /// Takes the time of an event from its record, for example from the value.
     ///
     /// The default is the record's timestamp. The function of the process sees this time as
-    /// [`RecordRef::timestamp`], and its results get it. An error counts as one of that function.
+    /// [`RecordRef::timestamp`], and its results get it. An error here is treated like an error of
+    /// that function.
     ///
     #[doc = example!(topic)]
     /// #[derive(serde::Deserialize)]
@@ -207,27 +214,28 @@ impl ProcessOptions {
     setters! {
         /// How long timers and windows wait for records that are out of order.
         ///
-        /// The default is not to wait. The time of the process is the latest event time of any of
-        /// its partitions, minus this. Choose it as large as your records can be out of order, also
-        /// between partitions. A producer's `linger` needs none: the process waits for its batches.
+        /// The default is not to wait. The time of the process, its *watermark*, is the latest
+        /// event time of any of its partitions, minus this duration. Choose it as large as your
+        /// records can be out of order, also between partitions. A producer's `linger` needs no
+        /// grace, because the process waits for lingering batches.
         #[doc(alias = "allowed_lateness")]
         #[doc(alias = "watermark")]
         grace: Duration => settings.grace;
 
-        /// Lets the time follow the clock when a partition was quiet for so long.
+        /// Advances event time with the clock once a partition has been idle this long.
         ///
-        /// By default, time stands still while no record comes to any partition, and so the last
-        /// window waits for the next record. With this option, the time of a partition that is read
-        /// to its end goes on to the broker's clock minus this time-out. Records that take longer
-        /// on their way are late. In a chain, each process with timers needs the option.
+        /// By default, event time stands still while no partition gets a record, so the last window
+        /// waits for the next record. With this option, the event time of a partition that is read
+        /// to its end advances to the broker's clock minus this timeout. Records that take longer
+        /// to arrive are late. In a chain, each process with timers needs the option.
         #[doc(alias = "withIdleness")]
         idle_timeout: Duration => settings.idle_timeout;
 
-        /// How far an event time may be ahead and still move the time.
+        /// How far an event time may be ahead and still advance the watermark.
         ///
-        /// The default is one second. A record is handled as usual, but leaves the time alone, if
-        /// it is further ahead of the broker's clock, or of the records that follow it. So
-        /// one device with a wrong clock ends no windows of the others.
+        /// The default is one second. A record that is further ahead of the broker's clock, or of
+        /// the records that follow it, is handled as usual but does not advance the watermark. So
+        /// one device with a wrong clock cannot close the windows of other devices.
         clock_skew_max: Duration => settings.clock_skew_max;
 
         /// How long results wait for a checkpoint.
@@ -257,11 +265,11 @@ impl ProcessOptions {
     ///
     /// # Errors
     /// - `InvalidInput`: there is no input. Or the process has states, and its inputs have
-    ///   different numbers of partitions, or have got more of them since it first ran.
+    ///   different numbers of partitions, or have gained partitions since it first ran.
     /// - `Conflict`: a running process of this name has other inputs or another type of state, or
     ///   plain consumers use its group.
     /// - `NotFound`: an input does not exist.
-    /// - `Corrupt`: the topic with the checkpoints is gone, or is not the one of this process.
+    /// - `Corrupt`: the topic with the checkpoints is gone, or was replaced.
     /// - `Unsupported`: the broker belongs to a cluster.
     pub fn build<'f, S, F, R>(self, function: F) -> Result<Process<'f, S>>
     where
@@ -304,7 +312,8 @@ impl Settings {
         Ok(())
     }
 
-    /// The inputs. With states, each key has to stay in the partition that has its state.
+    /// The input topics. Fails if the partition counts do not fit a stateful process: each key has
+    /// to stay in the partition that has its state.
     fn input_topics(&self, is_stateful: bool) -> Result<Vec<Topic>> {
         let inputs = self.inputs.iter().map(|name| self.broker.topic(name));
         let inputs = inputs.collect::<Result<Vec<_>>>()?;
@@ -316,8 +325,8 @@ impl Settings {
         if let Some(other) = inputs.iter().find(|other| other.partition_count() != count) {
             bail!(
                 InvalidInput,
-                "{} has {} partitions, and {} has {count}: the inputs of a process with states need \
-                 the same number",
+                "{} has {} partitions, and {} has {count}: the inputs of a process with states \
+                 need the same number",
                 other.name(),
                 other.partition_count(),
                 first.name(),
@@ -329,8 +338,8 @@ impl Settings {
         {
             bail!(
                 InvalidInput,
-                "{} has {count} partitions, and the process {} has its states in {}. To begin anew, \
-                 call `delete_process`",
+                "{} has {count} partitions, and the process {} has its states in {}. To start \
+                 over, call `delete_process`",
                 first.name(),
                 self.name,
                 checkpoints.partition_count(),
@@ -368,7 +377,7 @@ impl Settings {
             _ => bail!(
                 Corrupt,
                 "the topic {name} with the states of the process is gone or was replaced. Restore \
-                 it from a backup, or begin anew with `delete_process`"
+                 it from a backup, or start over with `delete_process`"
             ),
         }
     }
@@ -380,18 +389,19 @@ impl Settings {
         let options = TopicOptions::new().partitions(count.expect("there is an input"));
         let name = checkpoints_topic(&self.name);
         let topic = self.broker.ensure_internal(&name, options)?;
-        // A crash may have come between its creation and the definition.
+        // An unused topic is fine: a crash may have happened after the topic was created and before
+        // the definition was stored.
         if !topic.is_unused()? {
             bail!(
                 Corrupt,
                 "the topic {name} has checkpoints of a process that the broker does not know. To \
-                 begin anew, call `delete_process`"
+                 start over, call `delete_process`"
             );
         }
         Ok(topic)
     }
 
-    /// Fails if an earlier version of annals has run this process. It would lose its states.
+    /// Fails if an earlier version of annals has run this process. Its states would be lost.
     fn refuse_old_checkpoints(&self) -> Result<()> {
         let name = format!("{}-checkpoints", self.name);
         let Some(topic) = unless(ErrorKind::NotFound, self.broker.topic(&name))? else {
@@ -410,7 +420,7 @@ impl Settings {
                 bail!(
                     Unsupported,
                     "the topic {name} has checkpoints of an earlier version of annals, which this \
-                     one cannot read. Delete it to go on at the group's offsets with empty states"
+                     one cannot read. Delete it to resume at the group's offsets with empty states"
                 );
             }
         }

@@ -15,8 +15,8 @@ use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-/// After so many calls of `on_time` without a record, the distance between the calls doubles. So a
-/// jump of the time by years costs thousands of calls, and not millions.
+/// After this many calls of `on_time` without a record, the interval between the calls doubles. So
+/// a jump of the time by years costs thousands of calls, and not millions.
 const TICKS_PER_STRIDE: i64 = 1024;
 
 /// What a function of a process returns: `()`, or a `Result` with any error.
@@ -68,10 +68,10 @@ impl<E: Into<BoxError>> Outcome for Result<(), E> {
 pub enum OnError {
     /// The partition stops before the record, and tries it again later.
     ///
-    /// `poll` returns the error, or passes the panic on. The other partitions go on.
+    /// `poll` returns the error, or propagates the panic. The other partitions continue.
     #[default]
     Stop,
-    /// The record is left out, with a warning through `tracing`.
+    /// The record is skipped, with a warning through `tracing`.
     Skip,
     /// The record is sent to this topic, exactly once.
     ///
@@ -80,12 +80,12 @@ pub enum OnError {
     DeadLetter(String),
 }
 
-/// Why a task cannot go on.
+/// Why a task cannot continue.
 pub(super) struct Failure {
     pub(super) error: Error,
-    /// What a function has panicked with.
+    /// The payload, if a function has panicked.
     pub(super) panic: Option<Box<dyn Any + Send>>,
-    /// A function has failed. All steps of the task before this call were good.
+    /// A user's function has failed. All earlier steps of the task have succeeded.
     pub(super) is_of_function: bool,
 }
 
@@ -99,7 +99,7 @@ impl From<Error> for Failure {
     }
 }
 
-/// Calls a function of the user. The error gets its place from the caller.
+/// Calls a function of the user. The caller adds the location to the error.
 #[inline]
 pub(super) fn guard<T>(function: impl FnOnce() -> Result<T, BoxError>) -> Result<T, Failure> {
     match catch_unwind(AssertUnwindSafe(function)) {
@@ -184,7 +184,8 @@ pub(super) struct Functions<'f, S> {
     /// Copies a state before each record, unless a failure stops the partition anyway.
     copy_state: Option<fn(&S) -> S>,
     pub(super) grace: Duration,
-    /// A state could not be stored. Now each one is tried after each record, to find that record.
+    /// A state could not be stored. From now on, the state is checked after each record, to find
+    /// the record that causes this.
     pub(super) checks_states: bool,
 }
 
@@ -260,7 +261,8 @@ impl<'f, A> Functions<'f, Windows<A>> {
     ) {
         self.set_on_timer(move |key, windows, now, output| {
             windows.complete(now).try_for_each(|window| {
-                // The last moment of the window, so that a later process counts the result there.
+                // The last moment of the window, so that a downstream process counts the result in
+                // the same window.
                 output.timestamp = window.end - Duration::from_millis(1);
                 function(key, window, output).into_result()
             })
@@ -282,12 +284,12 @@ pub(super) struct Arrival {
     pub(super) time: Option<Timestamp>,
     /// The place of the record in the order of the inputs.
     pub(super) moment: Moment,
-    /// The record's own time is too far ahead, and `time` is not that one.
+    /// The record's own time is too far ahead, so `time` differs from it.
     pub(super) is_wrong: bool,
 }
 
 impl Arrival {
-    /// A record that comes at once, and does not move the time.
+    /// A record that is handled at once, and does not advance event time.
     pub(super) const WITHOUT_TIME: Self = Self {
         time: None,
         moment: Moment::START,
@@ -399,7 +401,8 @@ impl<S: State> Operator<S> {
             }
             Due::Tick(time) => {
                 self.store.sort();
-                // The next checkpoint forgets default states, and when it comes must not matter.
+                // Skip default states. A checkpoint removes them, and the results must not depend
+                // on when checkpoints happen.
                 self.is_empty = true;
                 for index in 0..self.store.len() {
                     if !self.store.is_default(index) {
@@ -428,14 +431,14 @@ impl<S: State> Operator<S> {
         let now = self.call_for_time(index, is_late, function, functions.timer_of, sink)?;
         let (key, _, timer) = self.store.touch(index);
         if timer.is_some_and(|timer| timer <= now) {
-            // It would fire for ever.
+            // The timer would fire endlessly.
             let error = error!(InvalidInput, "`on_timer` has set a timer that is not later");
             return Err(Failure::returned(error.into()).at(timer_place(key, now)));
         }
         Ok(())
     }
 
-    /// Lets the time go on to a timer or a tick.
+    /// Advances event time to a timer or a tick.
     fn advance(&mut self, time: Timestamp, grace: Duration) {
         self.time.watermark = self.time.watermark.max(Some(time));
         self.time.moment = self.time.moment.max(Moment::of_timer(time + grace));
@@ -462,7 +465,8 @@ impl<S: State> Operator<S> {
         Ok(now)
     }
 
-    /// Calls the function for a record. All work that is due before it has to be done.
+    /// Calls the function for a record. All work that is due before the record must be done
+    /// already.
     ///
     /// After a failure, the states and the results since the last checkpoint must be dropped.
     #[inline]
@@ -522,7 +526,7 @@ impl<S: State> Operator<S> {
         }
     }
 
-    /// Lets the time go on to a record, and returns whether the record is late.
+    /// Advances event time to a record, and returns whether the record is late.
     #[inline]
     fn arrive(&mut self, record: &RecordRef<'_>, arrival: Arrival, grace: Duration) -> bool {
         let place = || format!("{} at offset {}", record.topic_partition(), record.offset());
@@ -540,7 +544,7 @@ impl<S: State> Operator<S> {
             self.incidents.add(Incident::Late, 1, place);
         }
         self.time.watermark = self.time.watermark.max(Some(time - grace));
-        // What follows from the result of a timer belongs to the moment of that timer.
+        // If an upstream timer has produced this record, its results keep that timer's moment.
         let moment = match arrival.moment.phase {
             Phase::Timers => arrival.moment.max(Moment::of_timer(time)),
             Phase::Records => Moment::of_record(time),
@@ -551,7 +555,7 @@ impl<S: State> Operator<S> {
         is_late
     }
 
-    /// Treats a record for which a function has failed as the user has chosen.
+    /// Applies the [`OnError`] policy to a record for which a function has failed.
     #[cold]
     pub(super) fn reject(
         &mut self,

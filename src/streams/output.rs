@@ -15,10 +15,10 @@ use std::collections::BTreeMap;
 /// The header that says where a result comes from: `PROCESS PARTITION NUMBER TIME`.
 ///
 /// The task numbers its results, which tells after a crash which of them were sent. The time is
-/// that of the result's [`Moment`], with a `t` behind it if a timer has made the result.
+/// that of the result's [`Moment`], followed by a `t` if a timer has made the result.
 pub(super) const SOURCE_HEADER: &str = "annals.source";
 
-/// The names of the headers that annals adds begin like this.
+/// The prefix of the names of the headers that annals adds.
 const INTERNAL_HEADER_PREFIX: &str = "annals.";
 
 /// Results are appended in batches of about this size.
@@ -93,7 +93,7 @@ pub(super) struct Outbox {
     /// The index in `topics` that was used last.
     last_topic: usize,
     totals: Totals,
-    /// How to take back the results of the present call, if that may be needed.
+    /// How to undo the results of the current call, if that may be needed.
     undo: Option<(Totals, Vec<Undo>)>,
 }
 
@@ -150,7 +150,8 @@ impl Destination {
     pub(super) fn send(&mut self) -> Result<Appended> {
         let mut sent = self.log.all_appended();
         for mut batch in self.batches.drain(..) {
-            // A failed sync and `reopen` may have taken earlier results. Later ones would hide that.
+            // A failed sync and a `reopen` may have lost earlier results. Appending more would hide
+            // the gap, because recovery relies on results being sent in order.
             if self.log.has_lost(&sent) {
                 bail!(Conflict, "{} has lost results", self.log.id());
             }
@@ -214,7 +215,7 @@ impl Outbox {
         steps.clear();
     }
 
-    /// Takes back the results since [`Outbox::begin_undo`].
+    /// Discards the results since [`Outbox::begin_undo`].
     fn undo(&mut self) {
         let Some((totals, steps)) = self.undo.take() else {
             return;
@@ -298,14 +299,14 @@ impl Outbox {
     }
 }
 
-/// The headers of a result, without the source that it has got from an earlier process.
+/// The headers of a result, without the source header from an upstream process.
 fn user_headers<'a>(record: &Record<'a>) -> impl Iterator<Item = Header<'a>> + use<'a> {
     let headers = record.headers.iter().copied();
     headers.filter(|header| header.name != SOURCE_HEADER)
 }
 
-/// Fails unless a partition takes this result. Only the user's own bytes count, so a record that
-/// fits into an input also fits into an output with the same limit.
+/// Fails unless the partition accepts this result. Only the user's own bytes count, so a record
+/// that fits into an input also fits into an output with the same limit.
 fn ensure_fits(record: &Record<'_>, log: &Partition) -> Result<()> {
     let mut len = record.key.map_or(0, <[u8]>::len) + record.value.map_or(0, <[u8]>::len);
     for header in record.headers {
@@ -345,7 +346,7 @@ impl Sink<'_> {
         }
     }
 
-    /// Notes the place to which [`Sink::undo`] goes back.
+    /// Marks the point that [`Sink::undo`] returns to.
     pub(super) fn begin_undo(&mut self) {
         if let Self::Outbox(outbox) = self {
             outbox.begin_undo();
@@ -380,7 +381,7 @@ pub struct Output<'a> {
     pub(super) timer: Option<Timestamp>,
     /// The first error of `send`. The call fails with it.
     error: Option<Error>,
-    /// A failure of the disk or the broker. It is no fault of the record, so no policy skips it.
+    /// A failure of the disk or the broker. The record is not the cause, so no policy skips it.
     storage_error: Option<Error>,
 }
 
@@ -496,7 +497,9 @@ impl<'a> Output<'a> {
     /// let test = TestDriver::new(|_: &mut (), reading, output| {
     ///     output.set_timer(reading.timestamp() + Duration::from_secs(60));
     /// });
-    /// let mut test = test.on_timer(|sensor, _, _, output| output.send("alarms", Record::new(sensor)));
+    /// let mut test = test.on_timer(|sensor, _, _, output| {
+    ///     output.send("alarms", Record::new(sensor));
+    /// });
     /// test.send("readings", Record::new("-18").key("freezer").timestamp(second(0)));
     /// test.send("readings", Record::new("-18").key("freezer").timestamp(second(50)));
     /// assert_eq!(test.advance_time(second(109)).len(), 0);
@@ -515,7 +518,8 @@ impl<'a> Output<'a> {
     ///
     /// Timers up to a later time may have fired already, or later records have been handled. A
     /// window is late if it was opened by late records. It may have been sent before, and now has
-    /// only these records. [`grace`](super::ProcessOptions::grace) lets time wait for such records.
+    /// only these records. [`grace`](super::ProcessOptions::grace) delays timers and windows for
+    /// such records.
     ///
     #[doc = example!(seconds)]
     /// let mut test = TestDriver::new(|_: &mut (), click, output| {

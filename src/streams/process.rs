@@ -25,20 +25,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
-/// The records and timers of one poll.
+/// The most records and timers that one poll handles.
 const POLL_STEPS_MAX: u64 = 10_000;
 /// A partition that has stopped is tried again after this time, which doubles up to the maximum.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
-/// How often a member that waits looks at an input which may lack records that were sent.
+/// How often a waiting member checks an input that may still lack records that were sent.
 const INCOMPLETE_INPUT_DELAY: Duration = Duration::from_millis(20);
 
 /// Calls a function for each record, and sends the results exactly once.
 ///
 /// See [`streams`](crate::streams). Each call of [`poll`](Self::poll) handles some records, so the
 /// program decides how long the process runs, and in which thread. A process that is not polled
-/// keeps its partitions. Dropping it is safe at any moment: the next process does again what it had
-/// not saved.
+/// keeps its partitions. Dropping it is safe at any moment: the next process repeats the work since
+/// the last checkpoint.
 ///
 #[doc = example!(process)]
 /// let mut first = broker.process("count").from(["orders"]).build(count)?;
@@ -53,7 +53,8 @@ pub struct Process<'f, S> {
     settings: Arc<Settings>,
     functions: Functions<'f, S>,
     migrations: Migrations<'f, S>,
-    /// By partition. This comes before `membership`, so the tasks end before others can get them.
+    /// By partition. This field is dropped before `membership`, so the tasks end before other
+    /// members can get their partitions.
     slots: BTreeMap<u32, Slot<S>>,
     membership: Membership,
     shared: Arc<Shared<S>>,
@@ -65,7 +66,7 @@ pub struct Process<'f, S> {
     is_saving: bool,
     /// The records that no poll has counted yet.
     record_count: usize,
-    /// What the next polls return.
+    /// The errors that the next polls return.
     failures: VecDeque<Failure>,
     report: Report,
     signal: Arc<Signal>,
@@ -96,7 +97,8 @@ struct Slot<S> {
     task: Option<Task<S>>,
     /// Why the task is not open.
     error: Option<Error>,
-    /// Has a fault from a stop until the task has saved or caught up, not just until its retry.
+    /// After a stop, the fault lasts until the task has stored a checkpoint or caught up. A retry
+    /// alone does not end it.
     health: Arc<Monitor>,
     retry_at: Duration,
     retry_delay: Duration,
@@ -132,9 +134,9 @@ impl<S> Drop for Slot<S> {
 /// The member's place in its group. The consumer reads nothing: the tasks have their own readers.
 struct Membership {
     consumer: Consumer,
-    /// Set when the group has news.
+    /// Set when the group needs to be polled.
     signal: Arc<Signal>,
-    /// The numbers of the partitions that have come or gone since the last look.
+    /// The numbers of the partitions that were assigned or revoked since `follow_group` last ran.
     changed: Arc<Mutex<BTreeSet<u32>>>,
 }
 
@@ -161,7 +163,7 @@ impl Membership {
             .group(&*settings.name)
             .for_process()
             .subscribe(settings.inputs.iter().map(String::as_str))
-            // A member keeps its partitions however long it works, so no other one writes their
+            // A member keeps its partitions however long it works, so no other member writes their
             // checkpoints meanwhile.
             .poll_interval_max(Duration::MAX)
             .assignor(by_number(&settings.inputs))
@@ -189,7 +191,7 @@ impl Membership {
     }
 }
 
-/// Remembers that something has happened, and wakes whoever waits for it.
+/// A flag that wakes a waiter when it is set.
 #[derive(Default)]
 struct Signal {
     is_set: AtomicBool,
@@ -316,12 +318,12 @@ impl<'f, S: State> Process<'f, S> {
 
     /// Calls `function` for each key at each multiple of `interval`.
     ///
-    /// Keys with a default state are left out. This costs time for all keys, so prefer
+    /// Keys with a default state are skipped. This costs time for all keys, so prefer
     /// [`on_timer`](Self::on_timer) unless each key has work at each interval.
     ///
     /// When a partition has had no record for more than a thousand intervals, the calls become
-    /// rarer: up to a thousandth of that silence lies between two of them. So a gap of years does
-    /// not take hours.
+    /// rarer: the time between two calls grows to about a thousandth of the idle time. So a gap of
+    /// years does not take hours.
     ///
     #[doc = example!(topic, seconds)]
     /// let totals = broker.create_topic("totals", TopicOptions::new())?;
@@ -329,7 +331,8 @@ impl<'f, S: State> Process<'f, S> {
     /// let order = |time| Record::new("a book").key("alice").timestamp(second(time));
     /// orders.partition(0)?.append([10, 50, 130].map(order)).wait()?;
     ///
-    /// let process = broker.process("count").from(["orders"]).build(|count: &mut u64, _, _| *count += 1)?;
+    /// let options = broker.process("count").from(["orders"]);
+    /// let process = options.build(|count: &mut u64, _, _| *count += 1)?;
     /// let mut process = process.on_time(Duration::from_secs(60), |customer, count, _, output| {
     ///     output.send("totals", Record::new(&count.to_string()).key(customer));
     /// });
@@ -351,7 +354,7 @@ impl<'f, S: State> Process<'f, S> {
     ///
     /// The default is [`OnError::Stop`]. Otherwise the record leaves no trace: its results are not
     /// sent, and its key gets back the state that it had. For that, the state is cloned before each
-    /// record. The process then also goes on if records were deleted before it has read them.
+    /// record. The process then also continues if records were deleted before it has read them.
     #[must_use]
     pub fn on_error(mut self, on_error: OnError) -> Self
     where
@@ -398,15 +401,16 @@ impl<'f, S: State> Process<'f, S> {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// Most errors stop one partition. It is tried again later, and the next poll goes on with the
-    /// others. As long as a partition is stopped, a poll returns its error instead of 0.
+    /// Most errors stop one partition. It is tried again later, and the next poll continues with
+    /// the other partitions. As long as a partition is stopped, a poll returns its error instead of
+    /// 0.
     ///
     /// - The error of the function, with topic, partition, offset and key. It is `InvalidRecord`
     ///   unless the function has returned an [`Error`]. See [`on_error`](Self::on_error).
     /// - `OutOfRange`: records were deleted before they were handled, or an input was truncated.
     /// - `Unsupported`: the stored states do not fit the program. No partition runs.
-    /// - `InvalidInput`: an input has got more partitions or was created again. Or the inputs have
-    ///   a key in different partitions, which stops nothing.
+    /// - `InvalidInput`: an input has gained partitions or was created again. Or the inputs have a
+    ///   key in different partitions, which stops nothing.
     /// - `OutcomeUnknown`: after a crash, results may be sent twice, because their topic has
     ///   deleted records meanwhile. This stops nothing.
     /// - `Corrupt`, `NoSpace`, `Io`, `Poisoned`, `NotFound`, `Closed`: as for reads and appends.
@@ -439,7 +443,7 @@ impl<'f, S: State> Process<'f, S> {
     ///
     /// Dropping the future loses nothing. Other tasks can run at least once in each call, and while
     /// a checkpoint waits for the disk. The function, reads, and the rare writing of all states run
-    /// on the calling thread. The broker's clock measures the time-out.
+    /// on the calling thread. The broker's clock measures the timeout.
     ///
     #[doc = example!(process)]
     /// async fn run(broker: Broker) -> Result<()> {
@@ -502,7 +506,7 @@ impl<'f, S: State> Process<'f, S> {
             self.follow_group()?;
             self.open_tasks();
         }
-        // The user may have a partitioner of their own, so all partitions are asked.
+        // The user may have a partitioner of their own, so search all partitions.
         let mut tasks = self.slots.values().filter_map(|slot| slot.task.as_ref());
         if let Some(state) = tasks.find_map(|task| task.operator.store.get(key)) {
             return Ok(Some(state));
@@ -542,7 +546,7 @@ impl<'f, S: State> Process<'f, S> {
     ///
     /// # Errors
     /// An error that no [`poll`](Self::poll) has returned yet. Nothing is lost: the next process of
-    /// this name goes on at an earlier checkpoint.
+    /// this name resumes at an earlier checkpoint.
     pub fn close(mut self) -> Result<()> {
         self.settings.broker.check_process()?;
         // No record is handled again now, so a state that cannot be stored is reported as such.
@@ -557,14 +561,16 @@ impl<'f, S: State> Process<'f, S> {
             .map_or(closed, |failure| Err(failure.error))
     }
 
-    /// Does one piece of a poll. `is_timed_out`: its time-out has passed.
+    /// Does one step of a poll. `is_timed_out` says whether the poll's timeout has passed.
     ///
-    /// With a waker, it does not wait for the disk, and the waker is called when it can go on.
+    /// With a waker, this does not block on the disk. The waker is called when the poll can
+    /// continue.
     fn advance(&mut self, is_timed_out: bool, disk_waker: Option<&Waker>) -> Result<Step> {
         self.settings.broker.check()?;
         self.signal.clear();
         self.start()?;
-        // Before a failure may end the program, and before other members get our partitions.
+        // Store a checkpoint before returning a failure, which may end the program, and before a
+        // rebalance moves partitions to other members.
         self.is_saving |= !self.failures.is_empty() || self.membership.signal.is_set();
         if self.is_saving && !self.save(disk_waker) {
             return Ok(Step::Sleep(None));
@@ -612,7 +618,7 @@ impl<'f, S: State> Process<'f, S> {
             if self.slots.values().all(|slot| slot.task.is_some()) {
                 return Ok(Step::Done(0));
             }
-            // The caller must not take a stopped partition for one that has caught up.
+            // The caller must not mistake a stopped partition for one that has caught up.
             self.make_due(Duration::MAX);
             return Ok(Step::Continue);
         }
@@ -627,7 +633,8 @@ impl<'f, S: State> Process<'f, S> {
 
     /// Stores the definition, and checks that the program can read the states of all partitions.
     ///
-    /// Otherwise a wrong program could write to some partitions, and none could read them all.
+    /// Otherwise a wrong program could write to some partitions, and then no version of the program
+    /// could read all partitions.
     fn start(&mut self) -> Result<()> {
         if self.is_started {
             return Ok(());
@@ -664,7 +671,7 @@ impl<'f, S: State> Process<'f, S> {
         self.settings.broker.topic(&name)
     }
 
-    /// Gives up and takes over partitions as the group says. All tasks have to be saved.
+    /// Applies the group's assignment. Does nothing until all tasks are saved.
     fn follow_group(&mut self) -> Result<()> {
         let Membership {
             consumer,
@@ -692,7 +699,7 @@ impl<'f, S: State> Process<'f, S> {
         followed.inspect_err(|_| signal.clone().wake())
     }
 
-    /// Opens the tasks of new partitions, and those that have stopped long enough.
+    /// Opens the tasks of new partitions, and stopped tasks whose retry is due.
     fn open_tasks(&mut self) {
         let now = self.settings.broker.clock().now();
         let slots = self.slots.iter();
@@ -768,10 +775,11 @@ impl<'f, S: State> Process<'f, S> {
         }
     }
 
-    /// Gives the tasks their turns. Returns whether one can go on, and whether one waits for a sync.
+    /// Runs each task for one turn. Returns whether any task has more work, and whether any task
+    /// waits for a sync.
     ///
     /// The task that is furthest behind in time comes first. So the results of all tasks stay close
-    /// in time, and a later process has little to hold back.
+    /// in time, and a downstream process has little to hold back.
     fn run_tasks(&mut self, outlook: &Outlook, disk_waker: Option<&Waker>) -> (bool, bool) {
         let slots = self.slots.iter();
         let order = slots
@@ -804,7 +812,7 @@ impl<'f, S: State> Process<'f, S> {
                 }
                 Err(failure) => {
                     if failure.is_of_function {
-                        // If this fails too, the partition stops at an earlier place.
+                        // If this fails too, the partition stops at an earlier checkpoint.
                         drop(self.save_before_failure(number, failure.error.record()));
                     }
                     self.stop(number, failure);
@@ -821,7 +829,7 @@ impl<'f, S: State> Process<'f, S> {
     /// Stores a checkpoint right before the call that has failed.
     ///
     /// That call may have changed a state halfway. So the task goes back to its last checkpoint,
-    /// and repeats the steps that were good.
+    /// and repeats the steps that succeeded.
     fn save_before_failure(
         &mut self,
         number: u32,
@@ -888,7 +896,7 @@ impl<'f, S: State> Process<'f, S> {
         }
     }
 
-    /// Lets a poll return an error that stops nothing.
+    /// Queues an error that a poll returns, but that stops no partition.
     fn notify(&mut self, notice: Error) {
         let notice = notice.at(format_args!("process {}", self.settings.name));
         self.failures.push_back(notice.into());
@@ -896,7 +904,7 @@ impl<'f, S: State> Process<'f, S> {
 
     /// Stores a checkpoint for each task that has done something, and sends its results.
     ///
-    /// Returns `false` if that waits for the disk. Without a waker, it never does.
+    /// Returns `false` if a sync is still pending. Without a waker, this blocks until all is done.
     fn save(&mut self, disk_waker: Option<&Waker>) -> bool {
         let mut unsaved: Vec<_> = self.slots.keys().copied().collect();
         unsaved.retain(|number| {
@@ -949,7 +957,8 @@ impl<'f, S: State> Process<'f, S> {
         };
         let is_of_state = matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::TooLarge);
         if is_of_state && !self.functions.checks_states {
-            // The task does its work again. The record that has made this state then fails by itself.
+            // Repeat the work since the last checkpoint, and check the state after each record. The
+            // error then names the record that has produced this state.
             self.functions.checks_states = true;
             slot.close();
         } else {
@@ -963,7 +972,8 @@ impl<'f, S: State> Process<'f, S> {
         self.report.warn(&self.settings.name, now, order_matters);
     }
 
-    /// Shows in the group how far a task is. If this is lost, the checkpoint counts.
+    /// Commits the task's offsets to the group, for monitoring. A lost commit is harmless, because
+    /// the task resumes at its checkpoint.
     fn commit(&self, number: u32, task: &Task<S>) {
         let offsets = task
             .saved_offsets()
@@ -971,7 +981,7 @@ impl<'f, S: State> Process<'f, S> {
         drop(self.membership.consumer.commit_offsets(offsets));
     }
 
-    /// When there is work although no record comes, by the monotonic clock.
+    /// The next time, by the monotonic clock, at which work is due even if no record arrives.
     fn wake_time(
         &mut self,
         turn_start: (Duration, Timestamp),
@@ -1006,7 +1016,7 @@ impl<'f, S: State> Process<'f, S> {
         times.into_iter().min()
     }
 
-    /// Lets the checkpoint and the retries that are due up to `time` happen now.
+    /// Makes the checkpoint and the retries that are due up to `time` due now.
     fn make_due(&mut self, time: Duration) {
         let retries = self.slots.values_mut().map(|slot| &mut slot.retry_at);
         for due in retries.chain([&mut self.checkpoint_due]) {
@@ -1016,7 +1026,7 @@ impl<'f, S: State> Process<'f, S> {
         }
     }
 
-    /// Lets the broker's timer set the signal at `time`, unless it will do so earlier.
+    /// Schedules the broker's timer to set the signal at `time`, unless it will do so earlier.
     fn set_alarm(&mut self, time: Option<Duration>) {
         let now = self.settings.broker.clock().now();
         if let Some(time) = time.filter(|time| *time < Duration::MAX)
@@ -1067,7 +1077,7 @@ where
     }
 }
 
-/// Returns the error of a failure, or passes its panic on.
+/// Returns the error of a failure, or resumes its panic.
 pub(super) fn raise(failure: Failure) -> Error {
     match failure.panic {
         None => failure.error,

@@ -1,23 +1,24 @@
-//! What a process meets and no poll returns: it is counted, and summed up in a few warnings.
+//! Incidents that no poll returns as errors. They are counted, and summarized in a few warnings.
 
 use crate::Error;
 use std::time::Duration;
 
 /// The least time between two warnings about incidents of one kind.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// If records are held back for so long and none is handled, a warning says for whom they wait.
+/// If records are held back this long and none is handled, a warning names the process that they
+/// wait for.
 const HOLD_BACK_WARNING_DELAY: Duration = Duration::from_secs(60);
 
 /// Something that happens to a record and may change the results.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Incident {
     Late,
-    /// It is late because a later process has moved the time.
+    /// The record is late because a downstream process has advanced this task's watermark.
     LateByReader,
     WrongTime,
-    /// Compaction has removed it.
+    /// Compaction has removed the record.
     Compacted,
-    /// It was skipped or sent as a dead letter.
+    /// The record was skipped or sent as a dead letter.
     Failed,
 }
 
@@ -104,7 +105,7 @@ impl Report {
         }
     }
 
-    /// Notes for which process records are held back, and warns once if that lasts.
+    /// Records for which process records are held back, and warns once if that lasts.
     ///
     /// Returns when the warning is due.
     pub(super) fn hold_back(
@@ -149,7 +150,7 @@ impl Report {
     }
 }
 
-/// What one member of a process has met since it was built.
+/// Statistics of one member of a process, since it was built.
 ///
 #[doc = example!(process)]
 /// let mut process = broker.process("count").from(["orders"]).build(count)?;
@@ -165,7 +166,7 @@ pub struct ProcessStats {
     ///
     /// See [`Output::is_late`](super::Output::is_late).
     pub late_count: u64,
-    /// The records that were too far ahead to move the time of the process.
+    /// The records that were too far ahead to advance the watermark.
     ///
     /// See [`clock_skew_max`](super::ProcessOptions::clock_skew_max).
     pub wrong_time_count: u64,
@@ -173,6 +174,6 @@ pub struct ProcessStats {
     pub failed_count: u64,
     /// The partitions that wait to be tried again, each with its error.
     pub stopped: Vec<(u32, Error)>,
-    /// The earlier process for which records or timers wait, if any.
+    /// The upstream process for which records or timers wait, if any.
     pub waits_for: Option<String>,
 }

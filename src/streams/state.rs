@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 /// What a process remembers for a key: any serde type with a default.
 ///
-/// A key begins with the default. A state that equals the default is not stored, so a function
-/// lets annals forget a key by setting its state back.
+/// A key begins with the default. A state that equals the default is not stored, so a function lets
+/// annals forget a key by resetting its state to the default.
 ///
 /// States are stored as CBOR (RFC 8949), with the names of their fields and variants. So a new
 /// version of the program may reorder fields, and may add variants and fields that have a
@@ -132,7 +132,7 @@ impl<'f, S: State> Migrations<'f, S> {
         state.map_err(|cause| {
             let message = format!(
                 "the states were stored as `{}` (version {}), and the program has `{}` (version \
-                 {own_version}). Convert them with `migrate({}, ..)`, or begin anew with \
+                 {own_version}). Convert them with `migrate({}, ..)`, or start over with \
                  `delete_process`. The state of key \"{}\" does not fit",
                 stored.type_name,
                 stored.version,
@@ -162,7 +162,8 @@ pub(super) struct Store<S> {
 struct Entry<S> {
     state: S,
     timer: Option<Timestamp>,
-    /// Never later than `timer`. Most timers are only postponed, and that leaves the queue alone.
+    /// Never later than `timer`. Most timers are only postponed, which needs no change to the
+    /// queue.
     queued_at: Option<Timestamp>,
     /// What the last checkpoint has for this key: the checksum of the state, and the timer.
     stored: Option<(u64, Option<Timestamp>)>,

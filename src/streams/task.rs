@@ -1,4 +1,4 @@
-//! A task: the partitions with one number of all inputs, their states, and their checkpoints.
+//! A task: the input partitions that have the same number, their states, and their checkpoints.
 
 use super::Settings;
 use super::changelog::{Changelog, Restored, StoredResults};
@@ -20,16 +20,16 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-/// A checkpoint comes early when the results of a member have so many bytes.
+/// A checkpoint comes early when the results of a member reach this many bytes.
 pub(super) const RESULT_BYTES_MAX: usize = 8 << 20;
-/// A read counts as so many steps of a turn, so that a turn also ends if it only reads.
+/// A read counts as this many steps of a turn, so that a turn also ends if it only reads.
 const STEPS_PER_READ: u64 = 100;
 /// A join checks the partitions of its first keys, and then of one in [`KEY_CHECK_INTERVAL`].
 const KEY_CHECKS_AT_START: u64 = 4096;
 const KEY_CHECK_INTERVAL: u64 = 61;
 
-/// The outdated checkpoints of all tasks of a process take so many bytes, and at most this part of
-/// `disk_bytes_max`.
+/// The outdated checkpoints of all tasks of a process may take this many bytes, and at most
+/// `disk_bytes_max` divided by [`SLACK_PER_DISK`].
 const SLACK_BYTES: u64 = 256 << 20;
 const SLACK_PER_DISK: u64 = 16;
 
@@ -70,12 +70,12 @@ pub(super) struct Task<S> {
     pub(super) notices: Vec<Error>,
 }
 
-/// How far the present checkpoint is. The task does no other work until it is finished.
+/// The progress of the current checkpoint. The task does no other work until it is finished.
 enum Saving {
     No,
-    /// It is in the changelog, and has to become durable before these results are sent.
+    /// The checkpoint is in the changelog, and has to become durable before these results are sent.
     Stored(Vec<Destination>),
-    /// Its results are appended, and have to become durable.
+    /// The results are appended, and have to become durable.
     Sent(Vec<(Partition, Appended)>),
 }
 
@@ -85,9 +85,9 @@ pub(super) struct TurnResult {
     pub(super) record_count: usize,
     /// Steps and reads, in the unit of the turn's budget.
     pub(super) cost: u64,
-    /// The task can go on at once.
+    /// The task has more work that it can do at once.
     pub(super) has_more: bool,
-    /// It waits for a sync of an input.
+    /// The task waits for a sync of an input.
     pub(super) is_pending: bool,
 }
 
@@ -100,7 +100,7 @@ pub(super) struct Budget {
 }
 
 impl<S: State> Task<S> {
-    /// Goes on at the last checkpoint, and sends those of its results that are missing.
+    /// Resumes at the last checkpoint, and sends its missing results.
     pub(super) fn open(
         settings: &Arc<Settings>,
         common: &Arc<Common>,
@@ -160,7 +160,7 @@ impl<S: State> Task<S> {
         }
         let present = task.describe(functions);
         if present.form.version != last.form.version && last.end > 0 {
-            // One version holds for all states in the log.
+            // All states in the log must have the same version, so rewrite them all.
             task.snapshot(functions)?;
         } else if is_reset || last.first_unsent.is_some() || present.next_timer != last.next_timer {
             task.begin_checkpoint(functions)?;
@@ -170,7 +170,8 @@ impl<S: State> Task<S> {
         Ok(task)
     }
 
-    /// Sends the results that a crash has kept from their partition, and waits until all are durable.
+    /// Sends the results that are missing from their partition after a crash, and waits until all
+    /// are durable.
     fn send_missing(&mut self, results: StoredResults) -> Result<()> {
         let topic = self.settings.broker.topic(&results.topic);
         let log = topic.and_then(|topic| topic.partition(results.partition));
@@ -183,7 +184,7 @@ impl<S: State> Task<S> {
         let numbers: Vec<_> = numbers.collect();
 
         let (start, end) = (log.log_start_offset(), log.log_end_offset());
-        // A shorter log was truncated or created again, and can have them anywhere.
+        // A shorter log was truncated or created again, and can have the results anywhere.
         let mut next_offset = if results.from > end {
             start
         } else {
@@ -202,8 +203,8 @@ impl<S: State> Task<S> {
                 next_offset = record.offset() + 1;
                 let source = Source::of(&record).filter(|source| source.task == self.outbox.task());
                 let index = source.and_then(|source| numbers.binary_search(&source.number()).ok());
-                // Results are sent in order. One that jumps further than the removed records can
-                // explain is a copy that somebody has put there.
+                // Results are sent in order. If a result number skips more results than records
+                // were removed, the record is a copy that another producer has appended.
                 if let Some(index) = index.filter(|index| *index >= sent_count)
                     && (index - sent_count) as u64 <= removed_count
                 {
@@ -231,7 +232,7 @@ impl<S: State> Task<S> {
         missing.log.wait_durable(&sent, None).map(drop)
     }
 
-    /// Notes which records are stored. See [`Inputs::note_ends`].
+    /// Records the end offsets of the inputs. See [`Inputs::note_ends`].
     pub(super) fn note_ends(&mut self) {
         self.inputs.note_ends();
     }
@@ -333,7 +334,7 @@ impl<S: State> Task<S> {
         Ok(result)
     }
 
-    /// Notes for the next checkpoint that the function has failed for the next record.
+    /// Records in the next checkpoint that the function has failed for the next record.
     pub(super) fn note_stop(&mut self, functions: &Functions<'_, S>) -> Result<()> {
         let turn = Turn::new(&self.settings, functions, None);
         loop {
@@ -376,7 +377,7 @@ impl<S: State> Task<S> {
         let sink = Sink::Outbox(&mut self.outbox);
         let event_time = match (event_time, &self.settings.event_time) {
             (Some(time), _) => Ok(time),
-            // The input has not kept the error, so the function is asked again.
+            // The input has not kept the error, so call the function again.
             (None, Some(function)) => guard(|| function(&record)),
             (None, None) => Ok(record.timestamp()),
         };
@@ -414,8 +415,8 @@ impl<S: State> Task<S> {
 
     /// How long it takes until the clock fires a timer, and until a snapshot is due.
     ///
-    /// It counts from the clock's readings before the last turn, so whatever was due then is done
-    /// or waits for another process.
+    /// The durations count from the clock readings before the last turn. So whatever was due then
+    /// is done or waits for another process.
     pub(super) fn sleep_times(
         &mut self,
         functions: &Functions<'_, S>,
@@ -455,7 +456,7 @@ impl<S: State> Task<S> {
         self.outbox.bytes()
     }
 
-    /// Whether the last checkpoint says all that the task has done.
+    /// Whether the last checkpoint covers all that the task has done.
     pub(super) fn is_saved(&self) -> bool {
         self.step_count == 0 && !self.has_moved && matches!(self.saving, Saving::No)
     }
@@ -521,8 +522,8 @@ impl<S: State> Task<S> {
 
     /// Takes the checkpoint one step further, and returns whether it is finished.
     ///
-    /// Without a waker, this waits for the disk. It returns between the steps all the same, so that
-    /// the results of all tasks can share their syncs.
+    /// Without a waker, this waits for the disk. It still returns between the steps, so that the
+    /// results of all tasks can share their syncs.
     pub(super) fn poll_checkpoint(
         &mut self,
         functions: &Functions<'_, S>,
@@ -551,7 +552,8 @@ impl<S: State> Task<S> {
                 return Ok(false);
             }
             if !sent.is_empty() {
-                // This says that the results are sent. If a power cut takes it, they are looked for.
+                // Record that the results are sent. If a power cut loses this record,
+                // `send_missing` searches the output partitions for them.
                 let sent = Checkpoint {
                     first_unsent: None,
                     ..self.changelog.last().clone()
@@ -599,7 +601,7 @@ impl<S: State> Task<S> {
 }
 
 impl<S> Task<S> {
-    /// Takes back the waker of [`Task::poll_appended`].
+    /// Unregisters the waker of [`Task::poll_appended`].
     pub(super) fn forget(&self, waker: &Waker) {
         self.inputs.forget(waker);
     }
@@ -623,7 +625,7 @@ fn start_position(
     if known.topic_id != input.topic.id() {
         bail!(
             InvalidInput,
-            "the process has read another topic {}, which was deleted. To begin anew, call \
+            "the process has read another topic {}, which was deleted. To start over, call \
              `delete_process`",
             input.topic.name()
         );

@@ -23,7 +23,8 @@ use std::time::Duration;
 ///
 /// fn count(count: &mut u64, order: &RecordRef<'_>, output: &mut Output<'_>) {
 ///     *count += 1;
-///     output.send("counts", Record::new(&count.to_string()).key(order.key().unwrap_or_default()));
+///     let customer = order.key().unwrap_or_default();
+///     output.send("counts", Record::new(&count.to_string()).key(customer));
 /// }
 ///
 /// let mut test = TestDriver::new(count);
@@ -98,8 +99,8 @@ impl<'f, S: State> TestDriver<'f, S> {
 
     /// Calls the functions for a record of `topic`, and returns the results.
     ///
-    /// Timers that are due fire first. Without a timestamp, the record has the one of the record
-    /// before.
+    /// Timers that are due fire first. A record without a timestamp gets the timestamp of the
+    /// previous record.
     ///
     /// # Panics
     /// If a function fails. [`try_send`](Self::try_send) returns the error instead.
@@ -165,7 +166,7 @@ impl<'f, S: State> TestDriver<'f, S> {
         Ok(())
     }
 
-    /// Lets the time pass without a record, and returns the results of the timers.
+    /// Advances event time without a record, and returns the results of the timers.
     ///
     /// # Panics
     /// If a function fails.
@@ -234,7 +235,7 @@ impl TestOutput {
     /// Decodes the value from JSON. A tombstone counts as `null`.
     ///
     /// # Errors
-    /// `InvalidRecord` if the value is no JSON of this type.
+    /// `InvalidRecord` if the value is not JSON of this type.
     pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T> {
         serde_json::from_slice(self.value.as_deref().unwrap_or(b"null")).map_err(|cause| {
             Error::with_source(

@@ -175,7 +175,8 @@ impl<T> Aggregate for Vec<T> {
 /// use annals::{Timestamp, streams::{Summary, Windows}};
 /// use std::time::Duration;
 ///
-/// let (minute, at) = (Duration::from_secs(60), |second: i64| Timestamp::from_millis(second * 1000));
+/// let minute = Duration::from_secs(60);
+/// let at = |second: i64| Timestamp::from_millis(second * 1000);
 /// let mut delays = Windows::<Summary>::default();
 /// delays.tumbling(minute, at(10)).add(5.0);
 /// delays.tumbling(minute, at(50)).add(7.0);
@@ -205,7 +206,8 @@ impl<A> Default for Windows<A> {
 #[doc = example!(seconds)]
 /// let mut clicks = Windows::<u64>::default();
 /// *clicks.tumbling(Duration::from_secs(60), second(70)) += 1;
-/// assert_eq!(clicks.iter().next(), Some(&Window { start: second(60), end: second(120), aggregate: 1 }));
+/// let expected = Window { start: second(60), end: second(120), aggregate: 1 };
+/// assert_eq!(clicks.iter().next(), Some(&expected));
 #[doc = example!(end)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Window<A> {
@@ -273,8 +275,8 @@ impl<A> Windows<A> {
         let start = time;
         let end = time + pause.max(Duration::from_millis(1));
         let first = self.windows.partition_point(|window| window.end <= start);
-        let behind = first + self.windows[first..].partition_point(|window| window.start < end);
-        if first == behind {
+        let after_last = first + self.windows[first..].partition_point(|window| window.start < end);
+        if first == after_last {
             self.windows.insert(
                 first,
                 Window {
@@ -285,7 +287,7 @@ impl<A> Windows<A> {
             );
             return &mut self.windows[first].aggregate;
         }
-        let others: Vec<_> = self.windows.drain(first + 1..behind).collect();
+        let others: Vec<_> = self.windows.drain(first + 1..after_last).collect();
         let window = &mut self.windows[first];
         window.start = window.start.min(start);
         window.end = window.end.max(end);

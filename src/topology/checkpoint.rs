@@ -1,4 +1,4 @@
-//! The record that completes a checkpoint: how far one task of a process is.
+//! The record that completes a checkpoint: the progress of one task of a process.
 //!
 //! `docs/format.md` describes the log in which these records are stored.
 
@@ -15,8 +15,8 @@ pub(crate) const VERSION: &str = "1";
 
 /// A place in the order in which a process does its work.
 ///
-/// Each result carries the moment at which it was made. A later process merges the results of all
-/// tasks by their moments, and so sees them in the order of a plain loop.
+/// Each result carries the moment at which it was made. A downstream process merges the results of
+/// all tasks by their moments, and so sees them in the order of a plain loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Moment {
     pub(crate) time: Timestamp,
@@ -74,15 +74,16 @@ pub(crate) struct TaskTime {
     /// No future result of the task has an earlier moment.
     pub(crate) moment: Moment,
     pub(crate) latest: Option<Latest>,
-    /// The watermark has come so far only because a later process has asked for it.
+    /// The watermark has reached this time only because a downstream process has requested it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) moved_by_reader: Option<Timestamp>,
-    /// That has made a record late, so this task's inputs lag behind those of its readers.
+    /// Such a request has made a record late, so this task's inputs lag behind those of its
+    /// readers. The task ignores further requests.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) ignores_readers: bool,
 }
 
-/// How far a task is with one of its inputs.
+/// The progress of a task in one of its inputs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct InputPosition {
     /// A new topic with an old name has another id.
@@ -112,17 +113,18 @@ impl InputPosition {
         of_writers.fold(self.others, u64::max)
     }
 
-    /// Whether records that were handled have been cut off. Others may have their offsets now.
+    /// Whether records that were handled have been truncated. Other records may have their offsets
+    /// now.
     pub(crate) fn is_truncated(&self, log: &Partition) -> bool {
         let furthest = self.furthest();
         let is_cut = |revision| log.read(furthest).resume(revision).is_some();
         furthest > log.log_end_offset() || self.revision.is_some_and(is_cut)
     }
 
-    /// Moves to `offset`. Positions that are further already stay, so that no record is repeated.
+    /// Moves to `offset`. Positions that are already past it stay, so that no record is repeated.
     ///
-    /// A move to right behind the record at which the task has stopped skips only that one: results
-    /// of other tasks with smaller offsets may still be waiting for their turn.
+    /// A move to just after the record at which the task has stopped skips only that record.
+    /// Results of other tasks with smaller offsets may still be waiting to be merged.
     pub(crate) fn reset(&mut self, offset: u64, log: &Partition) {
         let is_truncated = self.is_truncated(log);
         let bad_record = self.stopped_at.take().filter(|bad| bad + 1 == offset);
@@ -151,7 +153,7 @@ pub(crate) struct Checkpoint {
     pub(crate) start: u64,
     /// The offset of the first record of the last checkpoint that has all states.
     pub(crate) snapshot_start: u64,
-    /// The offset behind this record. It is 0 only if the task has no checkpoint.
+    /// The offset after this record. It is 0 only if the task has no checkpoint.
     #[serde(skip)]
     pub(crate) end: u64,
     /// By the name of the topic.
@@ -167,14 +169,15 @@ pub(crate) struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// The metadata of a committed offset that asks the task to go on elsewhere.
+    /// The metadata of a committed offset that asks the task to resume at that offset.
     ///
     /// It names this checkpoint, so the request is void as soon as the task has stored another one.
     pub(crate) fn reset_mark(&self) -> String {
         format!("annals.reset {}", self.end)
     }
 
-    /// Finds the last checkpoint of a task. Records behind it are the rest of an unfinished one.
+    /// Finds the last checkpoint of a task. Any records after it belong to an unfinished
+    /// checkpoint.
     ///
     /// # Errors
     /// `Corrupt` if the checkpoints have been deleted or cannot be parsed. `Unsupported` if a later

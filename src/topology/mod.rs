@@ -1,7 +1,7 @@
-//! The stream processes of a broker: which topics they read and write, and how far they are.
+//! The stream processes of a broker: which topics they read and write, and their progress.
 //!
-//! The broker asks this module before a change that could break a process. A process asks it how
-//! far the processes before it have got, so that it can handle their results in order.
+//! The broker asks this module before a change that could break a process. A process asks it for
+//! the progress of upstream processes, so that it can handle their results in order.
 //!
 //! The definitions are stored in the topic `__annals.processes`. The progress is a cache of the
 //! last [`Checkpoint`] of each task, so it is also known for a process that is not running.
@@ -41,7 +41,7 @@ pub(crate) fn process_of_checkpoints(topic: &str) -> Option<&str> {
         .strip_suffix("-checkpoints")
 }
 
-/// What this module needs from the broker, which lies above it.
+/// What this module needs from the broker, which is in a higher layer.
 pub(crate) trait Topics {
     fn find(&self, name: &str) -> Result<Topic>;
 
@@ -68,11 +68,13 @@ pub(crate) struct Outlook {
     pub(crate) writers: Vec<Writer>,
     /// The processes that may still turn out to send to an input. They have no `outputs` yet.
     pub(crate) possible_writers: Vec<Writer>,
-    /// An input of one of them may lack records that were sent. Nobody is woken when that ends.
+    /// An input of one of these processes may lack records that were sent. No waker is called when
+    /// that ends, so the caller has to poll.
     pub(crate) lacks_records: bool,
     /// The latest record that any task of the process has handled.
     pub(crate) latest: Option<Latest>,
-    /// A later process holds back a record with this time until the timers before it have fired.
+    /// A downstream process holds back a record with this time until the timers before it have
+    /// fired.
     pub(crate) awaited: Option<Timestamp>,
 }
 
@@ -93,7 +95,7 @@ pub(crate) struct Writer {
     /// For each task: all its results before this moment are in their topics.
     ///
     /// [`Moment::END`] means that the task has nothing to do. Records that the user stores later
-    /// have later times than all that is stored now, so the task need not hold anybody back.
+    /// have later times than all that is stored now, so the task need not block its readers.
     pub(crate) frontiers: Vec<Moment>,
 }
 
@@ -109,9 +111,10 @@ impl Writer {
 
 #[derive(Default)]
 pub(crate) struct Topology {
-    /// `None` until the definitions have been read. The broker's lock of topics comes after this.
+    /// `None` until the definitions have been read. Lock order: this lock first, then the broker's
+    /// lock of topics.
     processes: Mutex<Option<Processes>>,
-    /// Counts the changes that can let a waiting task go on.
+    /// Counts the changes that can unblock a waiting task.
     pub(crate) changes: Watermark,
 }
 
@@ -236,24 +239,25 @@ impl Topology {
             );
         }
         let log = topics.find(&input.topic)?.partition(input.partition)?;
-        // The log counts: the task may have failed after storing a checkpoint, and not published it.
+        // Read the checkpoint from the log, not from the cache: the task may have failed after
+        // storing a checkpoint, and not published it.
         processes.entry(name)?.progress.remove(&input.partition);
         let last = processes.progress(topics, name, input.partition)?;
         let position = last.inputs.get(&*input.topic).cloned().unwrap_or_default();
         let handled = position.offset();
-        // If the input was truncated, going back is the only way on.
+        // If the input was truncated, the process can only continue by moving back.
         if offset < handled && !position.is_truncated(&log) {
             bail!(
                 InUse,
-                "the process {name} has handled {input} up to offset {handled}. From offset {offset}, \
-                 it would count records twice. To begin anew, call `delete_process`"
+                "the process {name} has handled {input} up to offset {handled}. From offset \
+                 {offset}, it would count records twice. To start over, call `delete_process`"
             );
         }
         Ok(last.reset_mark())
     }
 
-    /// Tells other processes of a checkpoint. Its results have to be durable in their topics,
-    /// unless it says that they are unsent.
+    /// Makes a checkpoint visible to other processes. Its results have to be durable in their
+    /// topics, unless it says that they are unsent.
     pub(crate) fn publish(&self, name: &str, partition: u32, checkpoint: &Checkpoint) {
         self.with_entry(name, |entry| {
             entry.latest = entry.latest.max(checkpoint.time.latest);
@@ -262,18 +266,18 @@ impl Topology {
         self.changes.increment();
     }
 
-    /// Notes that a task has failed.
+    /// Records that a task has failed.
     pub(crate) fn note_stopped(&self, name: &str, partition: u32) {
         self.with_entry(name, |entry| _ = entry.stopped.insert(partition));
         self.changes.increment();
     }
 
-    /// Notes that a task gets on with its work.
+    /// Records that a task is making progress.
     pub(crate) fn note_running(&self, name: &str, partition: u32) {
         self.with_entry(name, |entry| _ = entry.stopped.remove(&partition));
     }
 
-    /// Asks the processes before this one to fire their timers up to `time`.
+    /// Asks the upstream processes to fire their timers up to `time`.
     ///
     /// A record with this time is stored. So if the user stores records in the order of their
     /// times, the inputs of these processes have no earlier ones to come.
@@ -301,10 +305,11 @@ impl Topology {
         }
     }
 
-    /// Says how far the processes are that `name` depends on.
+    /// Returns the progress of the processes that `name` depends on.
     ///
-    /// The outlook holds for records that were stored before this call. The caller has to look at
-    /// the ends of its inputs again afterwards: all results before the frontiers lie before these.
+    /// The outlook holds for records that were stored before this call. The caller has to read the
+    /// end offsets of its inputs again afterwards: all results that are earlier than the frontiers
+    /// are stored before those offsets.
     pub(crate) fn outlook(&self, topics: &dyn Topics, name: &str) -> Result<Outlook> {
         let mut processes = self.lock(topics)?;
         let mut writers = Vec::new();
@@ -347,8 +352,8 @@ impl Topology {
 #[derive(Clone, Copy, PartialEq)]
 enum Role {
     Writer,
-    /// It may have nothing to do with the reader. So it counts only while it is at work: not when
-    /// it has stopped, or has only timers of the future.
+    /// The process may be unrelated to the reader. So the reader waits only while that process is
+    /// active: not when it has stopped, or has only future timers.
     PossibleWriter,
 }
 
@@ -438,7 +443,7 @@ impl Processes {
 
     /// The running processes whose first result may be meant for an input of `name`.
     ///
-    /// Nobody knows where a process sends to before its first result. This matters only to a join,
+    /// The outputs of a process are unknown before its first result. This matters only to a join,
     /// which would meanwhile run ahead on its other inputs. A process that depends on a join is
     /// left out, so two joins never wait for each other.
     fn possible_writers(&self, topics: &dyn Topics, name: &str) -> Vec<String> {
@@ -474,8 +479,8 @@ impl Processes {
         role: Role,
         lacks_records: &mut bool,
     ) -> Result<Vec<Moment>> {
-        // The lock is held, so no process can publish meanwhile. Results that are appended now
-        // still lie behind the published frontier of their task.
+        // The lock is held, so no process can publish meanwhile. Results that are appended now are
+        // still not earlier than the published frontier of their task.
         let mut upstream_frontier = Moment::END;
         for writer in self.upstream(name) {
             let frontiers = self.frontiers(topics, &writer, role, lacks_records)?;
@@ -502,7 +507,8 @@ impl Processes {
                 .filter(|input| partition < input.partition_count())
             {
                 let log = input.partition(partition)?;
-                // Before the end is looked at, so that a batch that is appended now is not missed.
+                // Check this before reading the end offset, so that a concurrent append is not
+                // missed.
                 let is_incomplete = log.may_lack_records();
                 let position = task.inputs.get(input.name());
                 let handled = position.map_or(0, InputPosition::offset);
@@ -527,7 +533,7 @@ fn write(topics: &dyn Topics, record: RecordBuf) -> Result<()> {
     let topic = topics.ensure_internal(DEFINITIONS_TOPIC, TopicOptions::new())?;
     let log = topic.partition(0)?;
     if log.has_failed() {
-        // Nobody else writes here, so nobody else would do it.
+        // The log is internal, so the user cannot be expected to reopen it.
         log.reopen()?;
     }
     let mut batch = Batch::unlimited();
