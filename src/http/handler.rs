@@ -111,7 +111,7 @@ impl Workers {
         let thread = self.threads.clone().acquire_owned().await;
         let workers = self.clone();
         let response = tokio::task::spawn_blocking(move || {
-            // The thread keeps the permit, because it goes on when the client disconnects.
+            // The thread keeps the permit, because it keeps running when the client disconnects.
             let _thread = thread;
             workers.run(handler, &parameters)
         });

@@ -1,4 +1,4 @@
-//! Metrics for Prometheus, read when it asks for them.
+//! Metrics for Prometheus, collected at each scrape.
 
 use super::handler::{Parameters, Reply};
 use super::overview::{broker_health, partition_health, partitions};
@@ -109,7 +109,7 @@ impl Metrics {
             };
             match self.0.topic(&name) {
                 Ok(topic) => all.extend(partitions(&topic).map(sample)),
-                // It was deleted, or the broker was closed meanwhile.
+                // The topic was deleted, or the broker was closed meanwhile.
                 Err(error) if [ErrorKind::NotFound, ErrorKind::Closed].contains(&error.kind()) => {}
                 // The number of its partitions is unknown, but it has a partition 0.
                 Err(error) => all.push(sample((0, Err(error)))),
@@ -202,7 +202,7 @@ fn encode_health(encoder: &mut DescriptorEncoder<'_>, health: &Health) -> fmt::R
     encode_syncs(encoder, &health.syncs)
 }
 
-/// The message is no label, because each new one would be a new series.
+/// The message is not a label, because each new message would create a new series.
 fn encode_last_error(encoder: &mut DescriptorEncoder<'_>, failure: &Failure) -> fmt::Result {
     let mut labels = vec![
         ("activity", failure.activity.to_string()),

@@ -106,8 +106,8 @@ const FILES: [(&str, &str, &str); 11] = [
     ("console.js", SCRIPT, include_str!("page/console.js")),
 ];
 
-/// Records are untrusted. These headers keep a browser from running one as a script, from storing
-/// one, and from handing one to another site.
+/// Records are untrusted. These headers keep a browser from running a record as a script, from
+/// caching it, and from handing it to another site.
 const SECURITY_HEADERS: [(&str, &str); 5] = [
     (
         "content-security-policy",

@@ -17,7 +17,7 @@ struct TopicView {
     name: String,
     internal: bool,
     settings: Option<FlatOptions>,
-    /// Without those that only other brokers of a cluster have.
+    /// Excludes the partitions that only other brokers of a cluster have.
     partitions: Vec<PartitionView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
@@ -63,7 +63,7 @@ struct HealthView {
 struct BrokerHealthView {
     #[serde(flatten)]
     health: HealthView,
-    /// Upper bounds in seconds, and the number of syncs that took at most so long.
+    /// Upper bounds in seconds, and the number of syncs that took at most that long.
     sync_buckets: Vec<(f64, u64)>,
 }
 
@@ -143,7 +143,7 @@ pub(super) fn broker_health(broker: &Broker) -> Option<Health> {
     (!broker.is_read_only() && broker.check().is_ok()).then(|| broker.health())
 }
 
-/// Like [`broker_health`]. It is known even if the files of the partition cannot be read.
+/// Like [`broker_health`]. The health is known even if the files of the partition cannot be read.
 pub(super) fn partition_health(log: &Result<Partition>) -> Option<Health> {
     let log = log.as_ref().ok()?;
     (!log.is_read_only()).then(|| log.health())

@@ -25,11 +25,11 @@ const SEARCH_BYTES_MAX: usize = 16 << 20;
 /// A request begins no further partition after it has read this much. A partition can exceed its
 /// share, because a batch is always read whole.
 pub(super) const READ_BYTES_MAX: usize = 64 << 20;
-/// What a record counts beyond its bytes, so that empty records are work, too.
+/// The cost of a record in addition to its bytes, so that empty records also use up the budget.
 const RECORD_COST_BYTES: usize = 32;
 /// A backward scan reads a range of offsets into memory. It aims for a range of this size.
 const WINDOW_BYTES: usize = 256 << 10;
-/// It gives up a range that exceeds this size, and tries a shorter one.
+/// A backward scan abandons a range that exceeds this size, and tries a shorter one.
 const WINDOW_BYTES_MAX: usize = 2 << 20;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -153,7 +153,7 @@ pub(super) struct Page<T> {
     pub(super) read_bytes: usize,
     /// The partitions that could not be read to their end, and why.
     pub(super) errors: Vec<(u32, Error)>,
-    /// Says where the scan began elsewhere than it was asked to.
+    /// A message for each partition in which the requested start offset does not exist.
     pub(super) notices: Vec<String>,
 }
 
@@ -262,7 +262,7 @@ impl<T: Serialize> Merge<'_, T> {
                 self.add_match(rank, before, &record);
             }
             rank.index += 1;
-            // The record itself may have been too many.
+            // Adding this record may have overfilled the page, and moved the cutoff.
             match self.cutoff {
                 Some(cutoff) if rank > cutoff => ControlFlow::Break(()),
                 _ => ControlFlow::Continue(()),

@@ -55,7 +55,7 @@ pub(super) async fn serve(
     }
 }
 
-/// Whom a connection waits for, and how long it may.
+/// What a connection waits for, and the timeout of that wait.
 #[derive(Clone, Copy)]
 struct Phase {
     waits_for: Party,

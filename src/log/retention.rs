@@ -170,6 +170,7 @@ mod tests {
         expired(retention, 100 * HOUR, segments.iter().map(facts))
     }
 
+    // SEMANTICS 17
     #[test]
     fn retention_by_size_leaves_at_least_that_much() {
         let segments = [(100, 0), (100, 0), (100, 0), (50, 0)];
@@ -190,6 +191,7 @@ mod tests {
         }
     }
 
+    // SEMANTICS 17
     #[test]
     fn only_the_oldest_segments_go() {
         let day = Retention::Age(Duration::from_secs(86_400));

@@ -15,7 +15,7 @@ use std::path::PathBuf;
   annals backup /mnt/backup/data
   annals --dir /mnt/backup/data verify
 
-Other processes can go on to write. The backup has all that was stored when it began. Its topics,
+Other processes can keep writing. The backup has all that was stored when it began. Its topics,
 groups and stream processes fit together. A second backup to the same directory copies only what is
 new, and deletes what the data directory no longer has. To restore a backup, use it, or a copy of
 it, as the data directory.")]

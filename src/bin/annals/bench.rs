@@ -27,11 +27,13 @@ const SINGLE_MAX: u64 = 1_000;
   annals bench --dir data
   annals bench --dir data --records 200000 --record-bytes 1KiB --batch 10
 
-The command works in a new directory below DIR and removes it at the end. If you stop it earlier, remove `~bench-...` yourself. It needs
-space for twice the records. The results are only true for this machine and this file system, and change with what else they do.")]
+The command works in a new directory below DIR and removes it at the end. If you stop it
+earlier, remove `~bench-...` yourself. It needs space for twice the records. The results are
+only true for this machine and this file system, and change with what else they do.")]
 pub struct Options {
     /// Number of records.
-    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = 1_000_000)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     records: u64,
 
     /// Size of a record.
@@ -39,7 +41,8 @@ pub struct Options {
     record_bytes: u32,
 
     /// Number of records that are appended together.
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=100_000))]
     batch: u64,
 
     #[command(flatten)]
@@ -59,7 +62,8 @@ pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome
     let record_len = u64::from(options.record_bytes) + RECORD_OVERHEAD_MAX;
     if record_len * options.batch.min(options.records) + BATCH_OVERHEAD_MAX > BATCH_BYTES_MAX.into()
     {
-        let message = "a batch has at most 64 MiB, including some bytes of overhead for each record: make --record-bytes or --batch smaller";
+        let message = "a batch has at most 64 MiB, including some bytes of overhead for each \
+                       record: make --record-bytes or --batch smaller";
         wrong_usage("bench", message);
     }
     // No topic can have this name.
@@ -194,7 +198,7 @@ impl Options {
         Ok(self.rate_since(started))
     }
 
-    /// Returns how long each append took that waited for its own sync, the shortest first.
+    /// Appends records one at a time, each with its own sync. Returns the latencies, sorted.
     fn append_singly(&self, partition: &Partition, value: &[u8]) -> Outcome<Vec<Duration>> {
         let mut times = Vec::new();
         for _ in 0..self.records.min(SINGLE_MAX) {

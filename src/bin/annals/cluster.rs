@@ -1,4 +1,5 @@
-//! `annals cluster`: describe a cluster and change its members. `annals serve --cluster` runs a broker without a program around it.
+//! `annals cluster`: describe a cluster and change its members. `annals serve --cluster` runs a
+//! standalone broker.
 
 use super::DataDirectory;
 use super::failure::{BROKERS, CERTIFICATES, Failure, NO_BROKER, Outcome, WRONG_CLUSTER, warn};
@@ -31,8 +32,8 @@ Any broker will do. It opens a connection back to this computer.")]
     #[command(after_help = "Example, on the new machine:
   annals --dir data cluster add 10.0.0.1:7400 4@10.0.0.4:7400
 
-This copies what the new broker has to have, and runs it until its process is killed, which loses nothing. Start it again with
-`annals serve --cluster`.")]
+This replicates the data that the new broker needs, and runs it until its process is killed,
+which loses nothing. Start it again with `annals serve --cluster`.")]
     Add {
         /// The address of any broker.
         address: String,
@@ -45,16 +46,17 @@ This copies what the new broker has to have, and runs it until its process is ki
         #[command(flatten)]
         certificates: Certificates,
     },
-    /// Move the copy of a shard from one broker to another one.
+    /// Move a replica of a shard from one broker to another.
     #[command(after_help = "Example:
   annals cluster move 10.0.0.1:7400 2 --from 3 --to 4
 
-`annals cluster describe` lists the shards. The old copy stays until the new one has all records.")]
+`annals cluster describe` lists the shards. The old replica stays until the new one has all
+records.")]
     Move {
         address: String,
         /// The number of the shard.
         shard: u32,
-        /// The number of the broker that has the copy.
+        /// The number of the broker that has the replica.
         #[arg(long, value_name = "BROKER")]
         from: u32,
         /// The number of the broker that gets it.
@@ -63,12 +65,12 @@ This copies what the new broker has to have, and runs it until its process is ki
         #[command(flatten)]
         certificates: Certificates,
     },
-    /// Remove a broker that has no successor.
+    /// Remove a broker that will not be replaced.
     #[command(after_help = "Example:
   annals cluster remove 10.0.0.1:7400 3
 
-This removes broker 3 from the cluster that the broker at 10.0.0.1:7400 belongs to. To replace a broker, start another one with the same
-number and an empty directory instead.")]
+This removes broker 3 from the cluster that the broker at 10.0.0.1:7400 belongs to. To replace a
+broker, start another one with the same number and an empty directory instead.")]
     Remove {
         address: String,
         number: u32,
@@ -98,7 +100,7 @@ pub struct Member {
     /// Run a broker of a cluster. It has this number, and the others reach it at this address.
     #[arg(long = "cluster", value_name = "NUMBER@ADDRESS")]
     broker: Option<Place>,
-    /// The addresses of the other brokers. The own one may be among them.
+    /// The addresses of the other brokers. The list may include this broker's address.
     #[arg(
         long,
         value_name = "ADDRESSES",
@@ -106,8 +108,8 @@ pub struct Member {
         requires = "broker"
     )]
     peers: Vec<String>,
-    /// The name of the cluster. A broker with an empty directory joins no cluster with another
-    /// name.
+    /// The name of the cluster. A broker with an empty directory refuses to join a cluster with
+    /// another name.
     #[arg(long, value_name = "NAME", requires = "broker")]
     cluster_name: Option<String>,
     #[command(flatten)]
@@ -147,12 +149,13 @@ fn open(
             .cluster(cluster.peers(peers))
             .open(data.path()?)
         {
-            // The others may start later. A new broker may have to copy for hours, and goes on where it was.
+            // The other brokers may start later. A new broker may need hours to catch up, and each
+            // attempt continues where the last one ended.
             Err(error) if error.kind() == ErrorKind::Unavailable => {
                 warn(error);
                 has_tried = true;
             }
-            // The last try may still bring to the disk what it has copied.
+            // The previous attempt may still be syncing the records that it has replicated.
             Err(error) if has_tried && error.kind() == ErrorKind::Locked => {}
             Err(error) if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Diverged) => {
                 return Err(Failure::new(WRONG_CLUSTER, error));
@@ -167,7 +170,8 @@ fn open(
 
 #[derive(Args, Debug)]
 pub struct Certificates {
-    /// Encrypt the connections between brokers, and trust only those with a certificate. The directory has the files ca.pem, cert.pem and key.pem.
+    /// Encrypt the connections between brokers, and trust only those with a certificate. The
+    /// directory has the files ca.pem, cert.pem and key.pem.
     #[arg(long, value_name = "DIR")]
     tls: Option<PathBuf>,
 }
@@ -213,7 +217,7 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
             cluster_name,
             certificates,
         } => {
-            // Otherwise a wrong address would begin another cluster.
+            // Otherwise a wrong address would bootstrap a new cluster.
             certificates.connect(address)?.describe()?;
             let _broker = open(
                 broker,

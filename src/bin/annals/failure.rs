@@ -42,12 +42,14 @@ pub const SINGLE_PARTITION: Advice = Advice(
 );
 pub const OF_CLUSTER: Advice = Advice(
     1,
-    "let a program that is a broker of this cluster do it; consume, topic list, topic describe, dump and verify work",
+    "let a program that is a broker of this cluster do it; consume, topic list, topic describe, \
+     dump and verify work",
 );
 #[cfg(feature = "cluster")]
 pub const WRONG_CLUSTER: Advice = Advice(
     1,
-    "check the directory, the peers and the cluster name; to replace the broker, start it with an empty directory",
+    "check the directory, the peers and the cluster name; to replace the broker, start it with an \
+     empty directory",
 );
 pub const NO_TOPIC: Advice = Advice(
     1,
@@ -89,7 +91,8 @@ pub const OUT_OF_RANGE: Advice = Advice(
 );
 pub const TOO_LARGE: Advice = Advice(
     1,
-    "skip such lines with --skip-long-lines, or raise the limit with `annals topic alter TOPIC --batch-bytes-max SIZE`",
+    "skip such lines with --skip-long-lines, or raise the limit with `annals topic alter TOPIC \
+     --batch-bytes-max SIZE`",
 );
 pub const NO_KEY: Advice = Advice(
     1,
@@ -97,7 +100,8 @@ pub const NO_KEY: Advice = Advice(
 );
 pub const BAD_JSON: Advice = Advice(
     1,
-    "see the fields in `annals produce --help`; to store each line as it is, leave out --format json",
+    "see the fields in `annals produce --help`; to store each line as it is, leave out --format \
+     json",
 );
 pub const NO_SPACE: Advice = Advice(
     1,
@@ -155,7 +159,7 @@ pub const DAMAGE_FOUND: Advice = Advice(
     3,
     "restore from a copy, or save the good records with `annals repair TOPIC --to DIR`",
 );
-/// The reader of standard output has closed the pipe. This is no error.
+/// The reader of standard output has closed the pipe. This is not an error.
 pub const CLOSED_PIPE: Advice = Advice(0, "");
 
 impl Failure {
@@ -166,7 +170,7 @@ impl Failure {
         }
     }
 
-    /// The same failure, with more about it in brackets.
+    /// The same failure, with a note in parentheses.
     pub fn with(self, note: impl fmt::Display) -> Self {
         Self {
             message: format!("{} ({note})", self.message),
@@ -221,7 +225,7 @@ impl Failures {
         message
     }
 
-    /// The first one decides about the exit code.
+    /// The first failure determines the exit code.
     pub fn outcome(self) -> Outcome {
         self.0.map_or(Ok(()), Err)
     }
@@ -229,7 +233,7 @@ impl Failures {
 
 /// Prints a message to standard error.
 pub fn warn(message: impl fmt::Display) {
-    // If nobody can read it, the exit code has to be enough.
+    // If standard error is closed, the exit code has to be enough.
     let _ = writeln!(stderr(), "annals: {message}");
 }
 
@@ -267,7 +271,7 @@ fn reason(error: &annals::Error) -> String {
     }
 }
 
-/// What does not exist is a topic, unless [`missing`] says something else.
+/// `NotFound` is taken to mean a missing topic. Use [`missing`] for anything else.
 impl From<annals::Error> for Failure {
     fn from(error: annals::Error) -> Self {
         let advice = match error.kind() {

@@ -20,7 +20,7 @@ use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Where groups commit. Users do not see it as a topic.
+/// The topic with the committed offsets of groups. Users do not see it as a topic.
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
 #[derive(Args, Debug)]
@@ -29,10 +29,11 @@ const OFFSETS_TOPIC: &str = "__consumer_offsets";
   annals dump --records data/orders/0/00000000000000000000.log
   annals dump data/orders/0/state
 
-Each line is a part of the file: the position of its first byte, what it is, and its fields. A damaged part has a line as well, and the
-good parts behind it follow. The exit code is 3 if there is damage. In a file that is still written, \"free\" is space for more batches, and
-\"incomplete\" is a batch that was not written completely, or was damaged later: `annals verify` says which. Only `verify`
-notices that the end of a file is missing.")]
+Each line is a part of the file: the position of its first byte, what it is, and its fields. A
+damaged part has a line as well, and the good parts after it follow. The exit code is 3 if there
+is damage. In a file that is still written, \"free\" is space for more batches, and
+\"incomplete\" is a batch that was not written completely, or was damaged later: `annals verify`
+says which. Only `verify` notices that the end of a file is missing.")]
 pub struct DumpOptions {
     /// A segment, or the file state of a partition.
     file: PathBuf,
@@ -48,7 +49,7 @@ pub struct DumpOptions {
   annals verify orders --partition 2
   annals verify --format json | jq .damage
 
-Nothing is changed, and other processes can go on to write. The exit code is 3 if there is damage.")]
+Nothing is changed, and other processes can keep writing. The exit code is 3 if there is damage.")]
 pub struct VerifyOptions {
     /// Verify only this topic.
     topic: Option<String>,
@@ -67,8 +68,9 @@ pub struct VerifyOptions {
   mv data/orders damaged && mv saved data/orders
   annals repair orders --partition 2 --to saved-partition
 
-Copies everything that is not damaged, and prints which offsets are lost. The records keep their offsets, and groups go on where they have
-stopped. The original stays as it is. To use the copy, put it in the place of the original, as above. No other process may have the data
+Copies everything that is not damaged, and prints which offsets are lost. The records keep their
+offsets, and groups resume where they have stopped. The original stays as it is. To use the
+copy, put it in the place of the original, as above. No other process may have the data
 directory open for writing until that is done.")]
 pub struct RepairOptions {
     /// The damaged topic.
@@ -104,7 +106,7 @@ pub fn dump(options: &DumpOptions, out: &mut Output) -> Outcome {
         _ => missing(NO_FILE)(error),
     })?;
     refuse_damage(DAMAGE, &options.file, damage_count)?;
-    // Last, because a closed pipe ends a command without an error.
+    // Return a print error last: a closed pipe gives exit code 0, which would hide the damage.
     Ok(result?)
 }
 
@@ -135,7 +137,7 @@ impl Progress {
         Self(bar)
     }
 
-    /// Returns the function that gets the offsets that are reached in the next partition.
+    /// Returns the progress callback for the next partition. It takes the offset reached.
     fn next_partition(&self, log_start: u64) -> impl FnMut(u64) {
         let before = self.0.position();
         move |offset| {
@@ -176,7 +178,7 @@ struct DamagedPlace {
 }
 
 impl Verified {
-    /// Adds the damage that was found. An error that is no damage is returned.
+    /// Adds the damage that was found. Returns any error that does not mean damage.
     fn add(
         &mut self,
         topic: &str,
@@ -245,7 +247,7 @@ pub fn verify(options: &VerifyOptions, data: &DataDirectory, out: &mut Output) -
         }
         failures.add(failure);
     }
-    // Its error counts last, because a closed pipe ends a command without an error.
+    // Return a print error last: a closed pipe gives exit code 0, which would hide a failure.
     let printed = options.listing.print(out, &verified);
     refuse_damage(DAMAGE_FOUND, data.path()?, verified.damage.len() as u64)?;
     failures.outcome().and(printed.map_err(Failure::from))
@@ -279,7 +281,7 @@ fn find_damage(
                 failures.add(error);
                 continue;
             }
-            // It was deleted meanwhile.
+            // The topic was deleted meanwhile.
             Err(error) if error.kind() == ErrorKind::NotFound && options.topic.is_none() => {
                 continue;
             }
@@ -291,7 +293,8 @@ fn find_damage(
             if let Err(error) = &log
                 && error.kind() == ErrorKind::Unavailable
             {
-                // Only other brokers of the cluster have it, so there are no files to verify.
+                // Only other brokers of the cluster have this partition, so there are no files to
+                // verify.
                 warn(error);
                 continue;
             }
@@ -319,10 +322,10 @@ fn find_damage(
         Err(error) if Failure::from(error.clone()).is(OF_CLUSTER) => return Ok(()),
         groups => groups,
     };
-    // It has files open.
+    // Close the broker's files before opening more.
     drop(broker);
     let offsets = data.path()?.join(OFFSETS_TOPIC).join("0");
-    // If its directory is missing, `groups` has the error.
+    // If the directory is missing, `groups` has the error.
     let found = if offsets.exists() {
         Partition::open_read_only(&offsets).and_then(|log| log.verify())
     } else {
@@ -384,12 +387,13 @@ pub fn repair(options: &RepairOptions, data: &DataDirectory, out: &mut Output) -
     if repaired.0.is_empty() {
         return copied;
     }
-    // Its error counts last, because a closed pipe ends a command without an error.
+    // Return a print error last: a closed pipe gives exit code 0, which would hide a failure.
     copied.and(options.listing.print(out, &repaired).map_err(Failure::from))
 }
 
 fn copy(options: &RepairOptions, data: &DataDirectory, repaired: &mut Repaired) -> Outcome {
-    // Nobody may append what the copy would not have. If nobody can write there, no lock is needed.
+    // Take the lock, so that no process appends records that the copy would lack. A read-only
+    // directory needs no lock.
     let broker = data.open().or_else(|failure| {
         if failure.is(READ_ONLY) {
             data.read()
@@ -401,7 +405,7 @@ fn copy(options: &RepairOptions, data: &DataDirectory, repaired: &mut Repaired) 
     let to = real_path(&options.to)
         .map_err(|error| missing(BAD_PLACE)(error.at(options.to.display())))?;
     if to.starts_with(&data) {
-        // The copy of a topic has the same id. A broker would take the two for one topic.
+        // The copy of a topic has the same id. A broker would mistake the two for one topic.
         return Err(Failure::new(
             BAD_PLACE,
             format_args!("{} is in the data directory", to.display()),
@@ -414,7 +418,7 @@ fn copy(options: &RepairOptions, data: &DataDirectory, repaired: &mut Repaired) 
         Progress::new("copied", paths.flat_map(Partition::open_read_only))
     };
     if let Some(number) = options.partition {
-        // For this, the settings of the topic are not needed. They may be damaged.
+        // Repairing one partition does not need the topic's settings, which may be damaged.
         let is_there =
             |error: &annals::Error| error.kind() == ErrorKind::Corrupt || name == OFFSETS_TOPIC;
         topic
@@ -426,7 +430,7 @@ fn copy(options: &RepairOptions, data: &DataDirectory, repaired: &mut Repaired) 
             .push(repair_partition(&from, &to, partition, &progress(1))?);
         return Ok(());
     }
-    // The committed offsets are no topic for users, but can be damaged like one.
+    // The committed offsets are not a user topic, but can be damaged like one.
     let partition_count = if name == OFFSETS_TOPIC {
         1
     } else {
@@ -438,7 +442,7 @@ fn copy(options: &RepairOptions, data: &DataDirectory, repaired: &mut Repaired) 
             .to_string()
             .contains(&format!("{OFFSETS_TOPIC}/topic"))
     {
-        // The copy would have the same settings.
+        // The copy would have the same damaged settings.
         return Err(error.into());
     }
     let directory = create_copy(&from, &to)?;
@@ -461,8 +465,8 @@ fn copy(options: &RepairOptions, data: &DataDirectory, repaired: &mut Repaired) 
             });
         }
     }
-    // Last, because this file makes the directory a topic.
-    // Not by its path: root must follow no link that the owner has put there.
+    // Write this file last, because it makes the directory a topic. Do not open it by its path:
+    // when root runs the tool, it must not follow a symbolic link that the owner has put there.
     let mut settings = [0; 4096];
     let len = RealDirectory::open(&data)?
         .open_directory(name)?
@@ -509,7 +513,8 @@ fn repair_partition(
     })
 }
 
-/// Creates the directory of a copy. It gets the owner of the original, who has to open it later. Files in it get the same owner.
+/// Creates the directory of a copy. It gets the owner of the original, who has to open it later.
+/// Files in it get the same owner.
 fn create_copy(original: &Path, copy: &Path) -> Outcome<RealDirectory> {
     let owner = std::fs::metadata(original)
         .map_err(|error| annals::Error::from(error).at(original.display()));

@@ -32,7 +32,7 @@ members of the group, so they are shown as unknown.")]
         #[command(flatten)]
         listing: Listing,
     },
-    /// Set the offsets at which a group without members goes on to read a topic.
+    /// Set the offsets at which a group without members resumes reading a topic.
     #[command(after_help = "Examples:
   annals group reset billing orders --to earliest
   annals group reset billing orders --to 2026-01-31T08:00:00Z
@@ -45,8 +45,9 @@ Creates the group if it does not exist. Prints the new offset of each partition.
         group: String,
         /// The topic that the group reads.
         topic: String,
-        /// Where the group goes on: earliest, latest, an offset, a time, or a time ago such as 2h.
-        #[arg(long, value_name = "WHERE", value_parser = parse_position, allow_hyphen_values = true)]
+        /// Where the group resumes: earliest, latest, an offset, a time, or a time ago such as 2h.
+        #[arg(long, value_name = "WHERE")]
+        #[arg(value_parser = parse_position, allow_hyphen_values = true)]
         to: StartAt,
         /// Set only this partition.
         #[arg(long, value_name = "P", value_parser = partition_number())]
@@ -70,7 +71,7 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
             let mut groups = Vec::new();
             for name in broker.groups()? {
                 match Group::describe(&broker, &name) {
-                    // It was deleted meanwhile.
+                    // The group was deleted meanwhile.
                     Err(failure) if failure.is(NO_GROUP) => {}
                     group => groups.push(group?),
                 }

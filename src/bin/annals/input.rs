@@ -1,4 +1,4 @@
-//! Standard input: lines that are read with bounded memory, and the answer to a question.
+//! Standard input: lines that are read with bounded memory, and confirmation prompts.
 
 use super::failure::{Failure, INPUT, NOT_CONFIRMED, Outcome};
 use clap::Args;
@@ -31,7 +31,7 @@ impl Confirmation {
     }
 }
 
-/// Reads lines. Of a line that is too long, it reads only one byte too many.
+/// Reads lines. At most `len_max + 1` bytes of a line are kept in memory.
 pub struct Lines<R> {
     input: BufReader<R>,
     /// The last line, without its line feed.
@@ -48,7 +48,8 @@ impl<R: Read> Lines<R> {
         }
     }
 
-    /// Returns the next line, or `None` at the end of the input. A line that is too long is cut off after `len_max + 1` bytes.
+    /// Returns the next line, or `None` at the end of the input. A line that is too long is cut off
+    /// after `len_max + 1` bytes.
     ///
     /// Calls `before_read` before each read, because the read may have to wait for input.
     pub fn next(&mut self, mut before_read: impl FnMut() -> Outcome) -> Outcome<Option<&[u8]>> {

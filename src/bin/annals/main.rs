@@ -1,4 +1,5 @@
-//! `annals`: the command line tool. Each group of commands has a file, and every error goes through `failure.rs`.
+//! `annals`: the command line tool. Each group of commands has a file, and every error goes through
+//! `failure.rs`.
 #![allow(unreachable_pub, reason = "nothing outside can use a program")]
 
 mod backup;
@@ -36,8 +37,8 @@ const OUTPUT_BYTES: usize = 256 << 10;
 
 /// Work on a commit log in a directory: topics with partitions, as in Kafka, without a server.
 ///
-/// Commands that only read (list, describe, consume without a group, dump, verify, backup, serve) take no
-/// lock. They work beside a running service, and never keep one from starting.
+/// Commands that only read (list, describe, consume without a group, dump, verify, backup, serve)
+/// take no lock. They work while a service is running, and never keep one from starting.
 ///
 /// Exit codes: 0 success, 1 the operation failed, 2 wrong usage, 3 damage was found.
 #[derive(Debug, Parser)]
@@ -94,7 +95,7 @@ enum Command {
     Serve(serve::Options),
     /// Measure how fast this machine appends and reads.
     Bench(bench::Options),
-    /// Describe a cluster, add and remove brokers, and move copies.
+    /// Describe a cluster, add and remove brokers, and move replicas.
     #[cfg(feature = "cluster")]
     #[command(subcommand)]
     Cluster(cluster::Command),
@@ -117,7 +118,7 @@ fn main() -> ExitCode {
         Err(error) => return Failure::from(error).report(),
     };
     let result = run(&arguments, &mut out);
-    // Flushed after a failure as well: what was printed before it is true.
+    // Flushed after a failure as well: the output before the failure is still valid.
     match result.and(out.flush().map_err(Failure::from)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(mut failure) => failure.report(),
@@ -135,7 +136,7 @@ fn print_events(arguments: &Arguments) {
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(failure::stderr)
         .with_target(false)
-        // Otherwise it panics if standard error is closed.
+        // Otherwise the subscriber panics if standard error is closed.
         .log_internal_errors(false);
     let filter = Targets::new().with_target("annals", arguments.log.unwrap_or(default));
     tracing_subscriber::registry()
@@ -160,7 +161,7 @@ fn run(Arguments { data, command, .. }: &Arguments, out: &mut Output) -> Outcome
         #[cfg(feature = "cluster")]
         Command::Cluster(command) => cluster::run(command, data, out),
         Command::Completions { shell } => {
-            // Not directly to the output, because `generate` panics if a write fails.
+            // Write to a buffer first, because `generate` panics if a write fails.
             let mut script = Vec::new();
             clap_complete::generate(*shell, &mut Arguments::command(), "annals", &mut script);
             Ok(out.write_all(&script)?)
@@ -241,7 +242,7 @@ impl DataDirectory {
 
     /// Opens an existing directory for writing.
     fn open(&self) -> Outcome<Broker> {
-        // So a mistyped path does not become a new directory.
+        // Check first, so that a mistyped path does not become a new directory.
         self.check_is_data(&self.read()?)?;
         self.create()
     }
@@ -252,7 +253,7 @@ impl DataDirectory {
         if !path.join("~lock").exists() && broker.topics()?.is_empty() {
             return Err(Failure::new(
                 NO_DATA,
-                format_args!("{} is no data directory", path.display()),
+                format_args!("{} is not a data directory", path.display()),
             ));
         }
         Ok(())

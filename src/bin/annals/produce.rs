@@ -22,21 +22,24 @@ use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-/// When so many records are not acknowledged yet, the tool waits for half of them before it reads more input.
+/// When this many records are not acknowledged yet, the tool waits for half of them before it reads
+/// more input.
 const UNACKNOWLEDGED_MAX: usize = 50_000;
-/// While records wait for the disk and there is no input, the tool looks after both so often.
+/// While records wait for the disk and there is no input, the tool polls the receipts and the input
+/// at this interval.
 const INPUT_PAUSE: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 1_000_000,
 };
-/// Long enough that only `--batch` and the end of the available input decide which records are appended together.
+/// Long enough that only `--batch` and the end of the available input decide which records are
+/// appended together.
 const LINGER: Duration = Duration::from_secs(1);
 /// How long the tool waits for the first input from a pipe before it takes the lock.
 const FIRST_INPUT_TIMEOUT: Timespec = Timespec {
     tv_sec: 1,
     tv_nsec: 0,
 };
-/// A line of JSON is at most so many times as long as its record. The worst case is a record with
+/// A line of JSON is at most this many times as long as its record. The worst case is a record with
 /// many empty headers, each of which takes 2 bytes in a batch and 25 in JSON.
 const JSON_GROWTH_MAX: usize = 16;
 
@@ -100,8 +103,9 @@ pub struct Options {
     #[arg(long, value_name = "LEVEL")]
     durability: Option<Level>,
 
-    /// Append at most so many lines together, 1 to 100000.
-    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    /// Append at most this many lines together, 1 to 100000.
+    #[arg(long, value_name = "N", default_value_t = 1_000)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=100_000))]
     batch: u64,
 
     /// Print partition and offset of each record when it is acknowledged.
@@ -112,7 +116,8 @@ pub struct Options {
     #[arg(long)]
     skip_long_lines: bool,
 
-    /// Remove what Windows adds to text: a byte order mark, and a carriage return at the end of each line.
+    /// Remove what Windows adds to text: a byte order mark, and a carriage return at the end of
+    /// each line.
     #[arg(long)]
     windows_text: bool,
 }
@@ -154,7 +159,7 @@ pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome
         progress,
     };
     let result = sender.send_lines(&mut sent);
-    // The lines before one that failed are stored. If they are not, that is the first failure.
+    // The lines before one that failed are stored. If storing them fails, that error comes first.
     let result = sent.acknowledge(0).and(result);
     let count = sent.acknowledged_count;
     drop(sent);
@@ -243,7 +248,7 @@ impl<'a> Sender<'a> {
                 Err(failure) => return Err(failure.at_line(number)),
             }
             if number % options.batch == 0 {
-                // The receipts report its errors.
+                // The receipts report the errors of the flush.
                 drop(self.producer.flush());
             }
             if sent.receipts.len() >= UNACKNOWLEDGED_MAX {
@@ -280,7 +285,7 @@ impl<'a> Sender<'a> {
             .headers()
             .chain(self.headers.iter().copied())
             .collect();
-        // A key decides about the partition, because this topic may have another number of them.
+        // A key determines the partition, because this topic may have another partition count.
         // Records without a key stay in their partition, so that they stay in order.
         let has_key = parsed.key.is_some() || self.options.key.is_some();
         let partition = parsed.partition.filter(|&number| {
@@ -303,7 +308,7 @@ impl<'a> Sender<'a> {
         };
         sent.map_err(|error| match error.kind() {
             ErrorKind::TooLarge => self.too_large(),
-            // The only thing that a record can lack.
+            // A missing key is the only invalid input that is possible here.
             ErrorKind::InvalidInput => Failure::new(NO_KEY, error),
             _ => missing(NO_PARTITION)(error),
         })
@@ -332,7 +337,8 @@ impl<'a> Sender<'a> {
 
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// Looks at the first line. Refuses UTF-16, where a line feed is only half of a character, and warns about other text from Windows.
+/// Checks the first line. Refuses UTF-16, where a line feed is only half of a character, and warns
+/// about other text from Windows.
 fn check_encoding(line: &[u8], options: &Options) -> Outcome {
     if line.starts_with(b"\xff\xfe") || line.starts_with(b"\xfe\xff") {
         return Err(Failure::new(
@@ -374,7 +380,8 @@ impl Options {
                 "--key cannot be used with --format key-value"
             }
             Some(RecordFormat::Json) if self.tombstones => {
-                "--tombstones cannot be used with --format json, where a tombstone has the value null"
+                "--tombstones cannot be used with --format json, where a tombstone has the value \
+                 null"
             }
             _ if self.keep_partitions && !self.is_json() => {
                 "--keep-partitions is used only with --format json"
@@ -410,7 +417,7 @@ impl Options {
 
 /// The records that were sent.
 struct Sent<'a> {
-    /// Those that are not acknowledged yet, in order.
+    /// The receipts of the records that are not acknowledged yet, in order.
     receipts: VecDeque<Receipt>,
     acknowledged_count: u64,
     prints_offsets: bool,
@@ -428,7 +435,8 @@ impl Sent<'_> {
             } else {
                 Duration::ZERO
             };
-            // A record that has failed stays at the front. So nothing behind it is printed, and the output has no gap.
+            // A record that has failed stays at the front. So nothing after it is printed, and the
+            // output has no gap.
             let Some(stored) = receipt.wait_timeout(timeout)? else {
                 break;
             };
@@ -450,7 +458,7 @@ impl Sent<'_> {
         Ok(())
     }
 
-    /// If nobody reads the offsets any more, the records are stored all the same.
+    /// If nobody reads the offsets any more, the records are still stored.
     fn note_output(&mut self, result: io::Result<()>) -> Outcome {
         if result
             .as_ref()
@@ -462,7 +470,8 @@ impl Sent<'_> {
         Ok(result?)
     }
 
-    /// Called before each read from standard input. While that would have to wait, this prints what is acknowledged.
+    /// Called before each read from standard input. While that would have to wait, this prints what
+    /// is acknowledged.
     fn before_read(&mut self) -> Outcome {
         loop {
             self.acknowledge(usize::MAX)?;

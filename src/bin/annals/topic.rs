@@ -128,16 +128,20 @@ pub struct Settings {
     /// Number of partitions, 1 to 100000 [new topic: 1].
     #[arg(long, value_name = "N")]
     partitions: Option<u32>,
-    /// How long records are kept: forever, an age (7d), a size for each partition (10GiB), or both (7d,10GiB) [new topic: forever].
+    /// How long records are kept: forever, an age (7d), a size for each partition (10GiB), or both
+    /// (7d,10GiB) [new topic: forever].
     #[arg(long, value_name = "WHAT", value_parser = parse_retention)]
     retention: Option<Retention>,
-    /// Keep only the last record of each key, and the tombstones of deleted keys for this time: off, or an age (1d) [new topic: off].
+    /// Keep only the last record of each key, and the tombstones of deleted keys for this time:
+    /// off, or an age (1d) [new topic: off].
     #[arg(long, value_name = "WHAT", value_parser = parse_compaction)]
     compaction: Option<Compaction>,
-    /// Longest time for which replaced or deleted records stay in the files [new topic: 7d if it is compacted].
+    /// Longest time for which replaced or deleted records stay in the files [new topic: 7d if it is
+    /// compacted].
     #[arg(long, value_name = "AGE", value_parser = parse_duration)]
     compaction_lag_max: Option<Duration>,
-    /// Size at which a new file is begun, 4KiB to 1GiB [new topic: 64MiB, or a quarter of the retention].
+    /// Size at which a new file is begun, 4KiB to 1GiB [new topic: 64MiB, or a quarter of the
+    /// retention].
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     segment_bytes_max: Option<u64>,
     /// Age at which a new file is begun, at least 1s [new topic: 7d].
@@ -149,7 +153,8 @@ pub struct Settings {
     /// Where timestamps come from [new topic: create].
     #[arg(long, value_name = "SOURCE")]
     timestamps: Option<Timestamps>,
-    /// When a record counts as acknowledged, unless the producer says otherwise [new topic: durable].
+    /// When a record counts as acknowledged, unless the producer says otherwise [new topic:
+    /// durable].
     #[arg(long, value_name = "LEVEL")]
     durability: Option<Level>,
     /// Which records `annals consume` prints, and `Partition::read` returns [new topic: durable].
@@ -188,7 +193,7 @@ fn parse_retention(text: &str) -> Result<Retention, String> {
     if text.parse::<f64>().is_ok() {
         return Err("this can be an age or a size: write for example 30d or 30GiB".to_owned());
     }
-    // Whoever means months would lose nearly all records.
+    // A user who means months would get megabytes, and lose nearly all records.
     if text.ends_with('M') {
         return Err("this can be an age or a size: write for example 180d or 6MiB".to_owned());
     }
@@ -262,7 +267,7 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
             settings,
             if_not_exists,
         } => {
-            // This needs no right to write, so a service may be using the directory.
+            // This needs no write access, so a service may be using the directory.
             if *if_not_exists
                 && let Ok(viewer) = data.read()
                 && let Ok(topic) = viewer.topic(name)
@@ -284,9 +289,10 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
         } => data.change(|broker| {
             let topic = user_topic(broker, name)?;
             if settings.retention.is_some() {
-                // Closing them applies the new retention. They are opened with the old one, under
-                // which more of the time since their last use counts. One that is damaged, or
-                // only on other brokers, must not prevent the change.
+                // Open all partitions, because closing them applies the new retention. Open them
+                // before the change: with the old retention, more of the time since their last use
+                // counts towards their age. A partition that is damaged, or only on other brokers,
+                // must not prevent the change.
                 for partition in 0..topic.partition_count() {
                     let _ = topic.partition(partition);
                 }
@@ -393,7 +399,8 @@ fn with_size(topic: &Topic) -> String {
     format!("topic {} ({})", topic.name(), summary.cells().join(", "))
 }
 
-/// Sums up the topics that `is_listed` accepts, and all that cannot be read. Internal ones come last.
+/// Sums up the topics that `is_listed` accepts, and all that cannot be read. Internal ones come
+/// last.
 fn summarize(
     data: &DataDirectory,
     is_listed: impl Fn(&Topic) -> bool,
@@ -408,7 +415,7 @@ fn summarize(
             Ok(topic) if !is_listed(&topic) => {}
             Ok(topic) => {
                 let partitions = read_partitions(&topic);
-                // It may have been deleted meanwhile.
+                // The topic may have been deleted meanwhile.
                 if broker.topic(&name).is_ok_and(|now| now.id() == topic.id()) {
                     topics.push(Summary::of(&topic, &partitions));
                     if let Some(error) = partitions.into_iter().find_map(|row| row.error) {
@@ -512,7 +519,7 @@ impl Summary {
     }
 }
 
-/// The text that stands in place of figures.
+/// The text that is shown instead of unknown figures.
 fn why_unknown(error: Option<impl fmt::Display>) -> String {
     error
         .map_or("on other brokers", |_| "cannot be read")
@@ -612,7 +619,7 @@ fn read_partitions(topic: &Topic) -> Vec<PartitionRow> {
             durable_offset: stats.map(|stats| stats.durable_offset),
             log_end_offset: stats.map(|stats| stats.log_end_offset),
             disk_bytes: stats.map(|stats| stats.disk_bytes),
-            // In a cluster, only other brokers may have the partition. That is no error.
+            // In a cluster, only other brokers may have the partition. That is not an error.
             error: result
                 .err()
                 .filter(|error| error.kind() != ErrorKind::Unavailable),

@@ -7,7 +7,7 @@ use indicatif::HumanCount;
 use jiff::{SignedDuration, Span, SpanRelativeTo};
 use std::time::Duration;
 
-/// The number of a partition. There is always a next one, with which a range can end.
+/// Parses a partition number. `u32::MAX` is excluded, so that `number + 1` cannot overflow.
 pub fn partition_number() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(..i64::from(u32::MAX))
 }

@@ -7,7 +7,7 @@
 const SVG = "http://www.w3.org/2000/svg";
 const SVG_TAGS = new Set(["svg", "path"]);
 
-/** The description that each element was last brought in line with. */
+/** The description that each element was last rendered from. */
 const rendered = new WeakMap();
 
 /**

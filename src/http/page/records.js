@@ -108,7 +108,7 @@ class RecordList {
     if (from === "offset" && at) return { offset: at };
     if (from !== "time" || !at) return {};
     const time = Date.parse(`${at}Z`);
-    if (Number.isNaN(time)) throw new Error(`${at} is no time such as 2026-01-31T08:00`);
+    if (Number.isNaN(time)) throw new Error(`${at} is not a time such as 2026-01-31T08:00`);
     return { time };
   }
 

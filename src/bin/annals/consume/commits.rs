@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 /// The time between two commits while records are printed.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
-/// A commit is given up if the reader of a pipe takes nothing for this time.
+/// A commit is abandoned if the reader of a pipe reads nothing for this time.
 const PIPE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the last commit waits for the lock, which the reader of a pipe may hold until it ends.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,7 +37,7 @@ pub struct Commits<'a> {
 }
 
 impl<'a> Commits<'a> {
-    /// Finds out where the group goes on, and commits that.
+    /// Finds the offsets at which the group resumes, and commits them.
     ///
     /// If a service has the directory open, this fails before anything is printed.
     pub fn begin(
@@ -76,7 +76,7 @@ impl<'a> Commits<'a> {
         Ok(commits)
     }
 
-    /// Returns a consumer of a partition, and the offset at which the group goes on.
+    /// Returns a consumer of a partition, and the offset at which the group resumes.
     fn resume(
         &self,
         broker: &Broker,
@@ -99,7 +99,7 @@ impl<'a> Commits<'a> {
         &self.committed
     }
 
-    /// Commits if it is time for that, unless the output is stalled or another process has the lock.
+    /// Commits if a commit is due, unless the output is stalled or another process has the lock.
     pub fn commit_if_due(&mut self, printed: &Offsets, out: &mut Output) -> Outcome {
         if self.last_attempt.elapsed() < COMMIT_INTERVAL {
             return Ok(());
@@ -186,7 +186,8 @@ fn lock_topic(data: &DataDirectory, topic: &Topic) -> Outcome<File> {
     }
 }
 
-/// Returns whether all that was printed has arrived. A commit before that could skip records.
+/// Flushes the output, and returns whether it is synced to its file or was read from its pipe. An
+/// earlier commit could skip records.
 fn deliver(out: &mut Output) -> io::Result<bool> {
     out.flush()?;
     let file = out.get_ref();
@@ -207,7 +208,8 @@ fn wait_until_empty(pipe: &File) -> io::Result<bool> {
     let mut last_len = u64::MAX;
     let mut last_progress = Instant::now();
     loop {
-        // In this order, because the reader may take the rest just before it ends.
+        // Check the reader before the length: the reader may read the remaining bytes just before
+        // it ends.
         let is_open = refuse_closed_pipe();
         let len = ioctl_fionread(pipe).unwrap_or(0);
         if len == 0 {

@@ -22,10 +22,10 @@ use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-/// With `--follow`, how long the tool sleeps before it looks for new records: first, and at most.
+/// With `--follow`, the shortest and the longest sleep between two polls for new records.
 const SLEEP_MIN: Duration = Duration::from_millis(5);
 const SLEEP_MAX: Duration = Duration::from_millis(80);
-/// How often it looks for new partitions, and whether the topic was deleted.
+/// How often the tool checks for new partitions, and whether the topic was deleted.
 const TOPIC_INTERVAL: Duration = Duration::from_secs(1);
 /// The limit of `--last`, which keeps the position of each record in memory.
 const LAST_MAX: i64 = 1_000_000;
@@ -46,9 +46,9 @@ timestamp or a later one.
 Without --follow, the command ends where the log ended when it began. The records of one partition
 are in order. --last also merges the partitions by time.
 
-With --group, the command goes on where the group has stopped, and commits what it has printed.
+With --group, the command resumes where the group has stopped, and commits what it has printed.
 --from counts only for partitions for which the group has committed nothing. A commit needs the
-lock of the data directory, so this does not work beside a running service.")]
+lock of the data directory, so this does not work while a service is running.")]
 pub struct Options {
     /// The topic to read.
     topic: String,
@@ -72,7 +72,7 @@ pub struct Options {
     #[arg(short, long, conflicts_with = "group")]
     key: Option<OsString>,
 
-    /// Go on where this group has stopped, and commit what is printed.
+    /// Resume where this group has stopped, and commit what is printed.
     #[arg(short, long, conflicts_with_all = ["partition", "follow"])]
     group: Option<String>,
 
@@ -80,7 +80,7 @@ pub struct Options {
     #[arg(short, long, value_name = "N", value_parser = partition_number())]
     partition: Option<u32>,
 
-    /// Stop after printing so many records.
+    /// Stop after printing this many records.
     #[arg(long, value_name = "N")]
     max: Option<u64>,
 
@@ -182,7 +182,7 @@ pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome
         }
     }
     match consumption.run(commits) {
-        // Damage that was found before still decides about the exit code.
+        // Damage that was found before still determines the exit code.
         Err(failure) if failure.is(CLOSED_PIPE) => {}
         result => result?,
     }
@@ -261,7 +261,7 @@ impl Consumption<'_> {
                 commits.commit_if_due(&self.printed, self.out)?;
             }
             if self.options.follow {
-                // Also while records come all the time.
+                // Flush in every round, because a busy topic may never become idle.
                 self.out.flush()?;
                 if checked.elapsed() >= TOPIC_INTERVAL {
                     self.update_topic()?;
@@ -357,7 +357,8 @@ impl Consumption<'_> {
         Ok(())
     }
 
-    /// Prints the next records of a partition before the offset `end`. Returns whether to go on.
+    /// Prints the next records of a partition before the offset `end`. Returns whether there may be
+    /// more.
     fn print_next(&mut self, number: u32, end: u64) -> Outcome<bool> {
         let Some(source) = self.sources.get_mut(&number).filter(|_| self.left > 0) else {
             return Ok(false);
