@@ -21,7 +21,7 @@ pub(crate) use replicated::{CLUSTER_DIRECTORY, WeakBroker};
 
 use crate::clock::Clock;
 use crate::disk::{Directory, Lock, RealDirectory, WriteMode};
-use crate::error::unless;
+use crate::error::{Reason, unless};
 use crate::group::members::TopicFacts;
 use crate::group::offsets::{Key, OFFSETS_TOPIC};
 use crate::group::{GroupDescription, Groups};
@@ -1321,10 +1321,11 @@ impl Broker {
 /// Checks a name that a user has given.
 fn refuse_own(name: &str) -> Result<()> {
     if name == OFFSETS_TOPIC {
-        bail!(
+        let error = error!(
             InvalidInput,
             "the topic {name} belongs to annals: it holds the offsets of the groups"
         );
+        return Err(error.because(Reason::InvalidName));
     }
     check_name(name)
 }
@@ -1339,7 +1340,7 @@ pub(crate) fn too_many_topics() -> Error {
 }
 
 fn no_topic(name: &str) -> Error {
-    error!(NotFound, "there is no topic {name}")
+    error!(NotFound, "there is no topic {name}").because(Reason::UnknownTopicOrPartition)
 }
 
 debug!(Broker, |broker| path: broker.inner.directory.path());

@@ -45,12 +45,44 @@ impl RefUnwindSafe for Error {}
 #[derive(Clone)]
 struct Inner {
     kind: ErrorKind,
+    reason: Option<Reason>,
     message: String,
     source: Option<Arc<dyn std::error::Error + Send + Sync>>,
     /// The name of a damaged file, and the position in it.
     damaged_at: Option<(String, u64)>,
     /// What the error is about, in a type of a higher module: see [`Error::record`].
     attachment: Option<Arc<dyn Any + Send + Sync>>,
+}
+
+impl Inner {
+    fn new(kind: ErrorKind, message: String) -> Self {
+        Self {
+            kind,
+            reason: None,
+            message,
+            source: None,
+            damaged_at: None,
+            attachment: None,
+        }
+    }
+
+    fn share(self) -> Error {
+        Error(Arc::new(self))
+    }
+}
+
+/// Why a call has failed, where Kafka's protocol tells more cases apart than [`ErrorKind`] does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) enum Reason {
+    // Topics.
+    /// There is no such topic, or the topic has no such partition.
+    UnknownTopicOrPartition,
+    /// No topic of a user can have this name.
+    InvalidName,
+    /// The count of partitions is outside its bounds, or lower than before.
+    InvalidPartitions,
+    /// Another setting of a topic is outside its bounds.
+    InvalidSetting,
 }
 
 /// What the caller can do about an [`Error`].
@@ -143,13 +175,7 @@ impl Error {
     /// assert_eq!(error.to_string(), "the quota is used up");
     #[doc = example!(end)]
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self(Arc::new(Inner {
-            kind,
-            message: message.into(),
-            source: None,
-            damaged_at: None,
-            attachment: None,
-        }))
+        Inner::new(kind, message.into()).share()
     }
 
     /// Creates an error that was caused by another error.
@@ -173,35 +199,44 @@ impl Error {
         source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
     ) -> Self {
         let source = source.into();
-        Self(Arc::new(Inner {
-            kind,
-            message: format!("{message}: {source}"),
+        let inner = Inner::new(kind, format!("{message}: {source}"));
+        Inner {
             source: Some(source.into()),
-            damaged_at: None,
-            attachment: None,
-        }))
+            ..inner
+        }
+        .share()
     }
 
-    /// The same failure under another kind and message. The source stays.
+    /// The same failure under another kind and message. The source stays, and so does the
+    /// reason if the kind is the same.
     pub(crate) fn restate(&self, kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self(Arc::new(Inner {
-            kind,
-            message: message.into(),
+        Inner {
+            reason: self.0.reason.filter(|_| kind == self.0.kind),
             source: self.0.source.clone(),
-            damaged_at: None,
-            attachment: None,
-        }))
+            ..Inner::new(kind, message.into())
+        }
+        .share()
     }
 
     /// An error about the bytes at a position of a file.
     pub(crate) fn damaged(message: String, file: String, position: u64) -> Self {
-        Self(Arc::new(Inner {
-            kind: ErrorKind::Corrupt,
-            message,
-            source: None,
+        Inner {
             damaged_at: Some((file, position)),
-            attachment: None,
-        }))
+            ..Inner::new(ErrorKind::Corrupt, message)
+        }
+        .share()
+    }
+
+    /// Adds the exact reason, for callers to whom the kind says too little.
+    #[must_use]
+    pub(crate) fn because(mut self, reason: Reason) -> Self {
+        Arc::make_mut(&mut self.0).reason = Some(reason);
+        self
+    }
+
+    #[allow(dead_code, reason = "only servers use it")]
+    pub(crate) fn reason(&self) -> Option<Reason> {
+        self.0.reason
     }
 
     pub(crate) fn damaged_at(&self) -> Option<(String, u64)> {
@@ -340,13 +375,12 @@ impl From<io::Error> for Error {
             } else {
                 known.map_or(ErrorKind::Io, |(kind, _)| *kind)
             };
-            Self(Arc::new(Inner {
-                kind,
-                message: source.to_string(),
+            let inner = Inner::new(kind, source.to_string());
+            Inner {
                 source: Some(Arc::new(source)),
-                damaged_at: None,
-                attachment: None,
-            }))
+                ..inner
+            }
+            .share()
         })
     }
 }

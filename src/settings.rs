@@ -6,6 +6,7 @@
 //! That includes the tool, by way of [`FlatOptions`].
 
 use crate::Result;
+use crate::error::Reason;
 use crate::receipt::Durability;
 use crate::record::TimestampSource;
 use serde::{Deserialize, Serialize};
@@ -288,8 +289,15 @@ impl TopicOptions {
 
     /// Refuses a setting that is outside of its limits.
     pub(crate) fn check(&self) -> Result<()> {
+        check_range("partitions", self.partitions, 1..=Self::PARTITIONS_MAX)
+            .map_err(|error| error.because(Reason::InvalidPartitions))?;
+        self.check_log_settings()
+            .map_err(|error| error.because(Reason::InvalidSetting))
+    }
+
+    fn check_log_settings(&self) -> Result<()> {
         let FlatOptions {
-            partitions,
+            partitions: _,
             segment_bytes_max,
             segment_age_max,
             batch_bytes_max,
@@ -301,7 +309,7 @@ impl TopicOptions {
             durability: _,
             read_level: _,
         } = (*self).into();
-        check_range("partitions", partitions, 1..=Self::PARTITIONS_MAX)?;
+
         if let Some(bytes) = segment_bytes_max {
             check_range("segment_bytes_max", bytes, 4 << 10..=1 << 30)?;
         }

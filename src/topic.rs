@@ -14,7 +14,7 @@ pub(crate) mod deletion;
 mod replicated;
 
 use crate::disk::Directory;
-use crate::error::unless;
+use crate::error::{Reason, unless};
 use crate::health::Activity;
 use crate::log::{Shared, belongs_to_annals, is_internal_name};
 use crate::partition::Partition;
@@ -286,11 +286,11 @@ impl Topic {
         inner.shared.check()?;
         let count = self.partition_count();
         if partition >= count {
-            bail!(
+            let error = error!(
                 NotFound,
-                "topic {} has {count} partitions, and no partition {partition}",
-                inner.name
+                "topic {} has {count} partitions, and no partition {partition}", inner.name
             );
+            return Err(error.because(Reason::UnknownTopicOrPartition));
         }
         self.ensure_replica_to_view(partition)?;
         let slot = self.slot(partition);
@@ -387,11 +387,11 @@ impl Topic {
         let old = self.options();
         let (old, new) = (old.partitions, change(old)?);
         if new.partitions < old {
-            bail!(
+            let error = error!(
                 InvalidInput,
-                "topic {} has {old} partitions: none can be taken away",
-                inner.name
+                "topic {} has {old} partitions: none can be taken away", inner.name
             );
+            return Err(error.because(Reason::InvalidPartitions));
         }
         if new.partitions > old {
             create_partitions(&*inner.directory, old..new.partitions)?;
@@ -426,7 +426,8 @@ impl Topic {
 
     /// Deletes the topic. Everybody who still uses it gets errors. The caller has to wake those that wait for its partitions.
     pub(crate) fn delete(&self, parent: &dyn Directory) -> Result<()> {
-        let partitions = self.leave(error!(NotFound, "topic {} was deleted", self.inner.name));
+        let deleted = error!(NotFound, "topic {} was deleted", self.inner.name);
+        let partitions = self.leave(deleted.because(Reason::UnknownTopicOrPartition));
         // First, because an abandoned partition may not find its last files.
         let bytes = self
             .inner
@@ -575,10 +576,11 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
     let is_good = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if !(1..=249).contains(&name.len()) || !name.bytes().all(is_good) || name == "." || name == ".."
     {
-        bail!(
+        let error = error!(
             InvalidInput,
             "{name:?} is no name: it has to consist of 1 to 249 letters, digits, '.', '_' and '-'"
         );
+        return Err(error.because(Reason::InvalidName));
     }
     Ok(())
 }

@@ -7,6 +7,7 @@ use crate::receipt::Durability;
 use crate::record::{Records, Timestamp};
 use crate::segment::{Frames, Segment};
 use crate::{ErrorKind, Result};
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 /// The segment and the base offset of the batch that holds `offset`.
@@ -60,15 +61,52 @@ fn find_last(log: &Arc<Log>) -> Result<Option<Records>> {
     Ok(None)
 }
 
-/// The offset of the first record with this timestamp or a later one.
-pub(crate) fn offset_for_time(log: &Arc<Log>, timestamp: Timestamp) -> Result<Option<u64>> {
+/// The offset and the timestamp of a record.
+type Found = Option<(u64, Timestamp)>;
+
+/// The first record with the largest timestamp.
+pub(super) fn latest(log: &Arc<Log>) -> Result<Found> {
+    retry_if_log_changed(log, || {
+        log.refresh()?;
+        let (start, bases) = (log.bounds.start(), log.segments.base_offsets());
+        let mut segments = Vec::new();
+        for (index, &base_offset) in bases.iter().enumerate() {
+            let end = bases.get(index + 1).copied().unwrap_or(log.bounds.end());
+            segments.push((
+                log.facts(base_offset)?.max_timestamp,
+                base_offset.max(start)..end,
+            ));
+        }
+        // A segment's largest timestamp is only an upper bound, because that record may have been
+        // deleted or compacted away.
+        segments.sort_by_key(|(bound, _)| Reverse(*bound));
+        let mut latest = None;
+        for (bound, offsets) in segments {
+            if latest.is_some_and(|(timestamp, _)| bound < timestamp) {
+                break;
+            }
+            let reader = Reader::new(log, offsets.start).until(offsets.end);
+            for records in reader.level(Durability::Written) {
+                let records = records?;
+                let keys = records
+                    .iter()
+                    .map(|one| (one.timestamp(), Reverse(one.offset())));
+                latest = latest.max(keys.max());
+            }
+        }
+        Ok(latest.map(|(timestamp, Reverse(offset))| (offset, timestamp)))
+    })
+}
+
+/// The first record with this timestamp or a later one.
+pub(crate) fn first_at(log: &Arc<Log>, timestamp: Timestamp) -> Result<Found> {
     retry_if_log_changed(log, || {
         log.refresh()?;
         find_time(log, log.bounds.start(), timestamp)
     })
 }
 
-fn find_time(log: &Arc<Log>, start: u64, timestamp: Timestamp) -> Result<Option<u64>> {
+fn find_time(log: &Arc<Log>, start: u64, timestamp: Timestamp) -> Result<Found> {
     let mut bases = log.segments.base_offsets();
     if bases.first().is_some_and(|first| *first > start) {
         // The first file is missing, and the record may have been in it.
@@ -89,7 +127,7 @@ fn find_time(log: &Arc<Log>, start: u64, timestamp: Timestamp) -> Result<Option<
                 .iter()
                 .find(|record| record.timestamp() >= timestamp)
             {
-                return Ok(Some(record.offset()));
+                return Ok(Some((record.offset(), record.timestamp())));
             }
         }
         break;

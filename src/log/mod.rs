@@ -41,6 +41,7 @@ mod bounds;
 mod budget;
 mod clock;
 mod compaction;
+mod fetch;
 mod follow;
 mod lag;
 pub(crate) mod lookup;
@@ -59,6 +60,7 @@ mod upkeep;
 mod write;
 
 pub(crate) use bounds::Revision;
+pub(crate) use fetch::{FetchLimits, Fetched, OffsetQuery, Offsets};
 pub use reader::Reader;
 pub(crate) use recovery::Plan;
 pub use recovery::RecoveryReport;

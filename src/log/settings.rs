@@ -1,5 +1,6 @@
 //! The settings of an open log, and the check of a batch against them.
 
+use crate::error::Reason;
 use crate::receipt::Durability;
 use crate::record::{Batch, FRAME_LEN, TimestampSource, TopicPartition};
 use crate::settings::{Compaction, TopicOptions};
@@ -21,6 +22,7 @@ pub(crate) fn belongs_to_annals(topic: &str) -> Error {
         "the topic {topic} cannot be changed: names that begin with `{INTERNAL_PREFIX}` belong to \
          annals, for the states of processes. `delete_process` removes those"
     )
+    .because(Reason::InvalidName)
 }
 
 /// Settings that can change at any time. Those that each append needs are also kept in atomics.

@@ -16,7 +16,8 @@ pub(crate) use replicated::CopiedBatch;
 use crate::disk::{Directory, RealDirectory};
 use crate::health::{Activity, Health};
 use crate::log::{
-    Log, Reader, RecoveryReport, Shared, belongs_to_annals, is_internal_name, lookup, repair,
+    FetchLimits, Fetched, Log, OffsetQuery, Offsets, Reader, RecoveryReport, Shared,
+    belongs_to_annals, is_internal_name, lookup, repair,
 };
 use crate::receipt::{Appended, Durability, DurableLog, Receipt, Refused, Stored};
 use crate::record::{AsRecord, Batch, Record, RecordRef, Records, Timestamp, TopicPartition};
@@ -354,7 +355,7 @@ impl Partition {
     /// As for [`Partition::read`].
     #[doc(alias = "offsetsForTimes")]
     pub fn offset_for_time(&self, timestamp: Timestamp) -> Result<Option<u64>> {
-        lookup::offset_for_time(&self.log, timestamp)
+        Ok(lookup::first_at(&self.log, timestamp)?.map(|(offset, _)| offset))
     }
 
     /// Whether a reader at `level` finds a record at `offset` or later.
@@ -734,6 +735,36 @@ impl Partition {
     #[cfg(fuzzing)]
     pub fn repair_in(from: Arc<dyn Directory>, to: Arc<dyn Directory>) -> Result<Vec<Range<u64>>> {
         repair::repair(from, to, &mut |_| {})
+    }
+}
+
+/// For servers, which pass whole batches on.
+#[allow(dead_code, reason = "only servers use it")]
+impl Partition {
+    /// The batches from the one that holds `from` on, as they are stored.
+    ///
+    /// This does not wait for records. At the end of the log it returns no batch, and the caller
+    /// waits with [`Partition::poll_readable`] and [`Partition::forget`].
+    ///
+    /// # Errors
+    /// By the receipt, as for [`Partition::read`].
+    pub(crate) fn fetch(&self, from: u64, limits: FetchLimits) -> Receipt<Fetched> {
+        let fetched = self.log.fetch(from, limits).and_then(|fetched| {
+            let (start, end) = (fetched.log_start, self.log.bounds.end());
+            if fetched.batches.is_empty() && !(start..=end).contains(&from) {
+                bail!(
+                    OutOfRange,
+                    "offset {from}: the log has the offsets {start} to {end}"
+                );
+            }
+            Ok(fetched)
+        });
+        Receipt::done(fetched)
+    }
+
+    /// The start of the log, the end of the records at `level`, and the record that `query` names.
+    pub(crate) fn offsets(&self, query: OffsetQuery, level: Durability) -> Receipt<Offsets> {
+        Receipt::done(self.log.offsets(query, level))
     }
 }
 

@@ -1,0 +1,197 @@
+//! Reading whole batches as they are stored, and looking up offsets, for a party that passes them
+//! on: a server, or another replica.
+#![cfg_attr(
+    not(feature = "cluster"),
+    allow(dead_code, reason = "only servers use it")
+)]
+
+use crate::Result;
+use crate::log::{Log, lookup};
+use crate::receipt::Durability;
+use crate::record::{BatchRef, Timestamp};
+use crate::segment::Frames;
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// How much a fetch returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FetchLimits {
+    /// The most bytes of all batches together.
+    pub(crate) bytes_max: usize,
+    /// The first batch is returned even if it is larger, so that the caller makes progress.
+    pub(crate) at_least_one: bool,
+    /// The level that a record needs. A fetch never syncs.
+    pub(crate) level: Durability,
+}
+
+#[allow(dead_code, reason = "only servers use it")]
+impl FetchLimits {
+    /// Asks only for the start and the end of the log.
+    pub(crate) const NOTHING: Self = Self {
+        bytes_max: 0,
+        at_least_one: false,
+        level: Durability::Durable,
+    };
+
+    /// At least one durable batch, and more as long as they fit into `bytes_max`.
+    pub(crate) const fn about(bytes_max: usize) -> Self {
+        Self {
+            bytes_max,
+            at_least_one: true,
+            level: Durability::Durable,
+        }
+    }
+}
+
+/// The result of a fetch.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Fetched {
+    /// Consecutive batches in Kafka's format, without frames. The first one holds the requested
+    /// offset, and may begin before it.
+    pub(crate) batches: Arc<Vec<u8>>,
+    pub(crate) log_start: u64,
+    /// The end of the records at the requested level: Kafka's high watermark.
+    pub(crate) log_end: u64,
+}
+
+/// A record to look up, besides the start and the end of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum OffsetQuery {
+    /// No record.
+    Ends,
+    /// The first record with this timestamp, in milliseconds, or a later one.
+    Time(i64),
+    /// The first record with the largest timestamp.
+    MaxTimestamp,
+    /// The last record.
+    Last,
+}
+
+/// The answer to an [`OffsetQuery`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Offsets {
+    pub(crate) log_start: u64,
+    /// The end of the records at the requested level.
+    pub(crate) log_end: u64,
+    /// The offset of the record, and its timestamp in milliseconds.
+    pub(crate) found: Option<(u64, i64)>,
+}
+
+impl Log {
+    /// The batches from the offset `from` on. There are none if the log does not have that offset.
+    pub(crate) fn fetch(&self, from: u64, limits: FetchLimits) -> Result<Fetched> {
+        lookup::retry_if_log_changed(self, || {
+            self.ensure_readable()?;
+            self.refresh()?;
+            let (log_start, mut batches) = (self.bounds.start(), Vec::new());
+            if from >= log_start {
+                self.read_batches(from, limits, |_, batch| {
+                    batches.extend_from_slice(batch.bytes)
+                })?;
+            }
+            Ok(Fetched {
+                batches: Arc::new(batches),
+                log_start,
+                // Read last, so that it covers the batches, and all records that replace one of
+                // theirs.
+                log_end: self.bounds.visible_end(limits.level),
+            })
+        })
+    }
+
+    /// Passes the batches from the offset `from` on to `take`, each with the time of its append by
+    /// the log's clock.
+    ///
+    /// The reads of a `Reader` overwrite batch headers in their buffer, so they cannot serve this.
+    ///
+    /// # Errors
+    /// Only if the first batch cannot be read. The next call finds damage in a later one.
+    pub(crate) fn read_batches(
+        &self,
+        from: u64,
+        limits: FetchLimits,
+        mut take: impl FnMut(u32, BatchRef<'_>),
+    ) -> Result<()> {
+        self.ensure_readable()?;
+        if limits.bytes_max == 0 && !limits.at_least_one {
+            return Ok(());
+        }
+        // This keeps truncations out.
+        let _truncations = self.bounds.truncations.read();
+        let (mut offsets, mut len) = (from..self.bounds.visible_end(limits.level), 0);
+        let mut take_if_room = |time, batch: BatchRef<'_>| {
+            let is_due = len == 0 && limits.at_least_one;
+            len += batch.bytes.len();
+            let has_room = is_due || len <= limits.bytes_max;
+            if has_room {
+                take(time, batch);
+            }
+            has_room
+        };
+        while !offsets.is_empty() {
+            match self.read_segment(&mut offsets, &mut take_if_room) {
+                Ok(true) => {}
+                Err(error) if offsets.start == from => return Err(error),
+                Ok(false) | Err(_) => break,
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes batches of one segment to `take`, and removes their offsets from `offsets`. Returns
+    /// `false` if `take` has refused a batch.
+    fn read_segment(
+        &self,
+        offsets: &mut Range<u64>,
+        take: &mut impl FnMut(u32, BatchRef<'_>) -> bool,
+    ) -> Result<bool> {
+        let first = offsets.start;
+        let segment = self.segment_of(first)?;
+        let mut frames = Frames::new(segment.position_of(first)?);
+        let mut good_end = frames.position;
+        // Damage before the first wanted batch does not matter. Later, it leaves a gap.
+        while !offsets.is_empty()
+            && let Some(frame) = frames.find(&segment, segment.end())?
+            && frames.batch().base_offset() <= offsets.start
+        {
+            let batch = frames.batch();
+            if batch.next_offset() > offsets.start {
+                if !take(frame.time, batch) {
+                    return Ok(false);
+                }
+                offsets.start = batch.next_offset();
+            }
+            good_end = frames.position;
+        }
+        // If compaction has replaced the file, the next call opens the new one.
+        if offsets.start == first && !segment.is_revoked() {
+            return Err(Frames::new(good_end).damage(&segment, first).into());
+        }
+        Ok(true)
+    }
+
+    /// Answers a query about the records that have reached `level`.
+    pub(crate) fn offsets(
+        self: &Arc<Self>,
+        query: OffsetQuery,
+        level: Durability,
+    ) -> Result<Offsets> {
+        self.ensure_readable()?;
+        self.refresh()?;
+        let found = match query {
+            OffsetQuery::Ends => None,
+            OffsetQuery::Time(millis) => lookup::first_at(self, Timestamp::from_millis(millis))?,
+            OffsetQuery::MaxTimestamp => lookup::latest(self)?,
+            OffsetQuery::Last => lookup::last_record(self)?
+                .and_then(|records| records.last().map(|last| (last.offset(), last.timestamp()))),
+        };
+        let (log_start, log_end) = (self.bounds.start(), self.bounds.visible_end(level));
+        let found = found.filter(|(offset, _)| *offset < log_end);
+        Ok(Offsets {
+            log_start,
+            log_end,
+            found: found.map(|(offset, timestamp)| (offset, timestamp.as_millis())),
+        })
+    }
+}
