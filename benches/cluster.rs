@@ -1,8 +1,9 @@
-//! What a cluster costs: three brokers beside one that is alone. `cargo bench --features cluster --bench cluster` prints the table of
-//! `docs/cluster.md` in some minutes.
+//! What a cluster costs: three brokers compared with a single broker. `cargo bench --features
+//! cluster --bench cluster` prints the table of `docs/cluster.md` in some minutes.
 //!
-//! All brokers are in this process and on one disk, so only the ratios mean something. Each append waits for the disk. The writers are on one
-//! broker, and their records go to leaders on all of them.
+//! All brokers are in this process and on one disk, so only the ratios mean something. Each append
+//! waits for the disk. The writers are on one broker, and their records go to leaders on all of
+//! them.
 
 use annals::cluster::Cluster;
 use annals::{Broker, BrokerOptions, Record, Result, TopicOptions};
@@ -160,10 +161,11 @@ fn measure(broker: &Broker, work: &Work, round: usize) -> Result<(f64, Duration)
     ))
 }
 
-/// What this process has used so far, in user code and in the system.
+/// The processor time that this process has used so far, user and system.
 fn processor_time() -> Duration {
     let stat = fs::read_to_string(Path::new("/proc/self/stat")).unwrap_or_default();
-    // The name of the program ends with the last bracket. The two figures are in hundredths of a second.
+    // The name of the program ends with the last bracket. The two figures are in hundredths of a
+    // second.
     let ticks = stat
         .rsplit(')')
         .next()

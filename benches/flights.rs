@@ -1,7 +1,9 @@
-//! What do real records cost? `cargo bench --bench flights` encodes and reads the 27,004 flights of the examples.
+//! What do real records cost? `cargo bench --bench flights` encodes and reads the 27,004 flights of
+//! the examples.
 //!
-//! The other benches use equal values without keys. Here records differ in length, and get a key, a time of their own and a header, one after
-//! the other. The row `copy` is the limit: it only copies the values. Criterion compares each run with the one before.
+//! The other benches use equal values without keys. Here records differ in length, and get a key, a
+//! time of their own and a header, one after the other. The row `copy` is the limit: it only copies
+//! the values. Criterion compares each run with the one before.
 
 use annals::{
     Batch, Broker, Durability, Header, Maintenance, Partition, Record, Result, Timestamp,
@@ -81,7 +83,8 @@ fn read(criterion: &mut Criterion) {
     }
 }
 
-/// What does it cost to get records one by one, owned, and to acknowledge each? `poll` is the limit.
+/// What does it cost to get records one by one, owned, and to acknowledge each? `poll` is the
+/// limit.
 fn consume(criterion: &mut Criterion) {
     let [_, (_, records), ..] = kinds();
     let options = Broker::options().maintenance(Maintenance::Manual);

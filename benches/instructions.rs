@@ -1,9 +1,12 @@
-//! Counts the instructions that annals takes for one record of 100 bytes: `cargo bench --bench instructions`.
+//! Counts the instructions that annals takes for one record of 100 bytes:
+//! `cargo bench --bench instructions`.
 //!
-//! Times drift with the machine, and instruction counts do not. The command fails if a count is more than 5 % above the one in
-//! `instructions.txt`. With `-- --save` it writes that file. `-- append` profiles one workload and leaves a file for `callgrind_annotate`.
+//! Times drift with the machine, and instruction counts do not. The command fails if a count is
+//! more than 5 % above the one in `instructions.txt`. With `-- --save` it writes that file.
+//! `-- append` profiles one workload and leaves a file for `callgrind_annotate`.
 //!
-//! Only user code is counted, on x86-64 and by valgrind. There is no background thread, and a workload ends before anything is synced.
+//! Only user code is counted, on x86-64 and by valgrind. There is no background thread, and a
+//! workload ends before anything is synced.
 
 use annals::disk::RealDirectory;
 use annals::{
@@ -26,7 +29,7 @@ const BATCH: usize = 100;
 const VALUE: [u8; 100] = [7; 100];
 const FIGURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instructions.txt");
 
-/// What is measured, and the most that it shall take.
+/// Each workload, and its goal in instructions per record.
 const WORKLOADS: [(&str, u64); 10] = [
     ("append", 600),
     ("append-batch", 200),
@@ -97,7 +100,8 @@ fn count(workload: &str) -> Result<u64> {
     let directory =
         Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("instructions-{}", std::process::id()));
     let output = Command::new("valgrind")
-        // The C library copies large blocks by one instruction, which valgrind counts again for each byte.
+        // The C library copies large blocks by one instruction, which valgrind counts again for
+        // each byte.
         .env("GLIBC_TUNABLES", "glibc.cpu.x86_rep_movsb_threshold=1000000000:glibc.cpu.x86_rep_stosb_threshold=1000000000")
         .args(["--tool=callgrind", "--toggle-collect=*measured*"])
         .arg(format!("--callgrind-out-file={}", profile(workload).display()))
@@ -174,7 +178,8 @@ fn run(workload: &str, directory: &Path) -> Result<()> {
         }
         "poll" => {
             let (broker, topic, producer) = open_broker(directory, Duration::from_secs(3600))?;
-            // Not by the clock: records of one time are decoded faster, so the count would depend on the speed of the machine.
+            // Use fixed timestamps, not the clock: records with equal timestamps are decoded
+            // faster, so the count would depend on the speed of the machine.
             for number in 0..RECORDS as i64 {
                 producer.send(
                     &topic,
@@ -238,7 +243,8 @@ fn append_with_header(log: &Partition) -> Result<()> {
     Ok(())
 }
 
-/// Appends batches with values of 99 and 101 bytes in turn. They are decoded in a slower way than values of one size.
+/// Appends batches with values that alternate between 99 and 101 bytes. They decode more slowly
+/// than values of one size.
 fn append_mixed(log: &Partition) -> Result<()> {
     for _ in 0..RECORDS / BATCH {
         log.append((0..BATCH).map(|index| Record::new(&[7; 101][index % 2 * 2..])))

@@ -1,4 +1,4 @@
-//! How fast are a join and a chain of processes, beside one process with one input?
+//! How fast are a join and a chain of processes, compared with one process with one input?
 //!
 //!     cargo bench --bench streams
 //!
@@ -69,7 +69,7 @@ fn run(row: &str, count: u64) -> Result<(f64, u64)> {
 }
 
 fn main() -> Result<()> {
-    // `cargo test` only tries whether this works.
+    // `cargo test` only checks that this works.
     let is_timed = std::env::args().any(|argument| argument == "--bench");
     let (count, round_count) = if is_timed {
         (2_000_000, 5)

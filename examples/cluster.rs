@@ -1,4 +1,5 @@
-//! Three brokers in one program. The one that leads is killed while flights are sent, and the report is complete.
+//! Three brokers in one program. The leader is killed while flights are sent, and the report is
+//! still complete.
 //!
 //! `cargo run --features cluster --example cluster`
 
@@ -51,7 +52,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         sent += 1;
         if sent == 10_000 {
             drop(victim.take());
-            println!("broker {leader} has led, and is gone after {sent} flights");
+            println!("broker {leader} was the leader, and is gone after {sent} flights");
         }
     }
     producer.flush().wait()?;

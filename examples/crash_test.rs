@@ -1,18 +1,20 @@
-//! Finds out whether a program loses anything in a power cut. The program has a mistake, and the test finds it.
+//! Finds out whether a program loses anything in a power cut. The program has a mistake, and the
+//! test finds it.
 //!
 //!     cargo run --example crash_test
 
 use annals::disk::SimDisk;
 use annals::{BrokerOptions, Durability, Maintenance, Record, Result, TopicOptions};
 
-/// Stores payments on a disk until the power goes. Returns how many were confirmed to the customers.
+/// Stores payments on a disk until the power is cut. Returns how many were confirmed to the
+/// customers.
 fn store_payments(disk: &SimDisk, durability: Durability) -> Result<u64> {
     let broker = BrokerOptions::new()
         .maintenance(Maintenance::Manual)
         .open_in(disk.root())?;
     let payments = broker.ensure_topic("payments", TopicOptions::new().durability(durability))?;
     let log = payments.partition(0)?;
-    // From now on, the disk makes so many changes, and then fails.
+    // From now on, the disk accepts this many changes, and then fails.
     disk.stop_after(40);
     let mut confirmed = 0;
     while log.append([Record::new("10 euros")]).wait().is_ok() && confirmed < 100 {
@@ -43,7 +45,8 @@ fn main() -> Result<()> {
         count_losses(Durability::Durable)?,
     );
     println!(
-        "of 200 power cuts, {written} lost payments that were only written, and {durable} lost durable ones"
+        "of 200 power cuts, {written} lost payments that were only written, and {durable} lost \
+         durable ones"
     );
     assert!(written > 0 && durable == 0);
     Ok(())

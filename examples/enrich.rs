@@ -18,7 +18,7 @@ fn has_arrived(line: &[u8]) -> bool {
     field(line, 7).parse::<i32>().is_ok()
 }
 
-/// Leaves out flights that never arrived. The others go on under the code of their airline.
+/// Drops flights that never arrived. Forwards the others, with their airline's code as the key.
 fn clean(_: &mut (), line: &RecordRef<'_>, output: &mut Output<'_>) {
     if has_arrived(line.value()) {
         let code = field(line.value(), 1);

@@ -1,4 +1,5 @@
-//! More than 1,000 on one card within a minute is an alert. Each alert comes once, although the process is lost in the middle of its work.
+//! More than 1,000 on one card within a minute is an alert. Each alert comes once, although the
+//! process is dropped in the middle of its work.
 //!
 //!     cargo run --release --example fraud
 
@@ -57,7 +58,7 @@ fn main() -> Result<()> {
     while count < PAYMENTS / 2 {
         count += lost.poll(Duration::ZERO)? as u64;
     }
-    // As after a crash, the next process goes on at the last checkpoint.
+    // As after a crash, the next process resumes at the last checkpoint.
     drop(lost);
     let mut process = fraud.build(detect)?;
     loop {
@@ -68,7 +69,7 @@ fn main() -> Result<()> {
         }
     }
     process.close()?;
-    // Those since the last checkpoint were handled twice.
+    // The payments since the last checkpoint were handled twice.
     println!(
         "{:.1} million payments a second",
         count as f64 / started.elapsed().as_secs_f64() / 1e6

@@ -1,4 +1,5 @@
-//! Three members of a group share the work. One of them dies, and the others take over what it had not finished.
+//! Three members of a group share the work. One of them dies, and the others take over what it had
+//! not finished.
 //!
 //!     cargo run --release --example group
 

@@ -45,7 +45,7 @@ fn work(broker: &Broker) -> Result<()> {
         .from(["flights"])
         .event_time(|flight| Ok(flight.json::<Flight>()?.scheduled.parse()?))
         .build(by_airport)?;
-    // No flight comes after the last hour, so the clock has to end it.
+    // No flight comes after the last hour, so the clock has to close that window.
     let second = options("count")
         .from(["by-airport"])
         .idle_timeout(Duration::ZERO);

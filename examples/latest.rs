@@ -1,4 +1,5 @@
-//! Where is each aircraft? A topic keeps only its last flight, and a table has the answers in memory.
+//! Where is each aircraft? A topic keeps only its last flight, and a table has the answers in
+//! memory.
 //!
 //!     cargo run --release --example latest
 
@@ -8,7 +9,8 @@ use std::time::Duration;
 const FLIGHTS: &str = include_str!("data/flights-2013-01.csv");
 
 fn main() -> Result<()> {
-    // Without this, a thread compacts topics now and then. Here it has to be done before the program ends.
+    // By default, a background thread compacts topics. This example calls `maintain` instead, so
+    // that compaction is done before the program ends.
     let broker = Broker::options()
         .maintenance(Maintenance::Manual)
         .open_in_memory()?;
@@ -26,7 +28,7 @@ fn main() -> Result<()> {
             producer.send(&places, Record::new(destination).key(aircraft))?;
         }
     }
-    // This one was sold. A record without a value deletes its key.
+    // This aircraft was sold. A record without a value deletes its key.
     producer.send(&places, Record::tombstone().key("N14228"))?;
     producer.close()?;
 
@@ -59,7 +61,7 @@ fn main() -> Result<()> {
     broker.close()
 }
 
-/// The answer without a topic.
+/// Computes the expected answer directly from the text.
 fn last_destination(aircraft: &str) -> Option<&'static str> {
     let flights = FLIGHTS
         .lines()

@@ -1,8 +1,9 @@
-//! The flights that left New York in January 2013 go into a topic, durably, and come back.
+//! Stores the flights that left New York in January 2013 in a topic, durably, and reads them back.
 //!
 //!     cargo run --release --example quickstart [DIRECTORY]
 //!
-//! Run it again, and it appends nothing. Kill it half-way, and the next run appends what is missing.
+//! Run it again, and it appends nothing. Kill it half-way, and the next run appends what is
+//! missing.
 
 use annals::{Broker, Record, Result, TopicOptions};
 use std::collections::BTreeMap;
@@ -20,7 +21,7 @@ fn main() -> Result<()> {
         .map(|number| topic.partition(number))
         .collect::<Result<Vec<_>>>()?;
 
-    // The flights of a carrier stay in order, so each partition knows how many of its flights it has.
+    // Each partition stores its flights in order, so its end offset says how many to skip.
     let mut present: Vec<_> = partitions
         .iter()
         .map(|partition| partition.log_end_offset())
@@ -36,7 +37,7 @@ fn main() -> Result<()> {
             producer.send(&topic, Record::new(flight).key(carrier))?;
         }
     }
-    // Now all of them are on the disk.
+    // When `close` returns, all flights are durable.
     producer.close()?;
     println!(
         "{} flights stored in {:.0?}, and {before} were there before\n",

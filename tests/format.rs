@@ -1,4 +1,5 @@
-//! Reads the files of a partition with nothing but `docs/format.md`: its tables say where each field is.
+//! Reads the files of a partition with nothing but `docs/format.md`: its tables say where each
+//! field is.
 
 mod support;
 

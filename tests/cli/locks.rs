@@ -1,4 +1,4 @@
-//! `consume` beside other processes: it keeps no service from starting, and no `produce` either.
+//! `consume` while other processes run: it keeps no service from starting, and no `produce` either.
 
 use crate::commands::{files, objects};
 use crate::errors::refused;

@@ -1,4 +1,5 @@
-//! Runs the tool `annals` as a process: every command, every error, unusual input, other users, and kills.
+//! Runs the tool `annals` as a process: every command, every error, unusual input, other users, and
+//! kills.
 #![allow(unreachable_pub, reason = "nothing outside can use a test")]
 
 #[cfg(feature = "cluster")]

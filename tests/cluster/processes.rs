@@ -1,7 +1,9 @@
-//! Three brokers as processes. They are killed and paused, their disks are replaced, and links between them are cut, also in one direction
-//! only. Whatever happens, their clients have to see a log.
+//! Three brokers as processes. They are killed and paused, their disks are replaced, and links
+//! between them are cut, also in one direction only. Whatever happens, their clients have to see a
+//! log.
 //!
-//! Each process has a network of its own behind a switch. All of that is inside a namespace, which ends with the test.
+//! Each process has a network of its own behind a switch. All of that is inside a namespace, which
+//! ends with the test.
 
 use crate::history::{Event, violations};
 use crate::support::process::is_root;

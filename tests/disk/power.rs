@@ -1,4 +1,5 @@
-//! Keeps the simulated disk honest: whatever a power cut leaves on a real file system, it must be able to leave on the simulated one.
+//! Keeps the simulated disk honest: whatever a power cut leaves on a real file system, it must be
+//! able to leave on the simulated one.
 
 use crate::support::loop_disk::{Journal, LoopDisk, write_mapped};
 use crate::support::size;

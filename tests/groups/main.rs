@@ -1,4 +1,5 @@
-//! What groups promise: who reads which partition, what is committed, and what is left of it after a crash.
+//! What groups promise: who reads which partition, what is committed, and what is left of it after
+//! a crash.
 
 mod administration;
 mod commits;

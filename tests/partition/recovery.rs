@@ -1,4 +1,4 @@
-//! A log opens after a kill, and goes on where it was.
+//! A log opens after a kill, and continues where it was.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Windows and aggregates beside naive versions.
+//! Windows and aggregates compared with naive versions.
 
 use crate::at;
 use crate::support::size;

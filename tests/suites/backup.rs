@@ -1,4 +1,4 @@
-//! Backups beside writers, retention, compaction and a chain of stream processes.
+//! Backups concurrent with writers, retention, compaction and a chain of stream processes.
 
 use crate::read;
 use crate::support::{TempDir, repeat, size};

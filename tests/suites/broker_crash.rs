@@ -1,5 +1,6 @@
-//! Topics come and go, a producer sends, and the members of a group read and commit, all on a simulated disk. At a random moment its power
-//! is cut or the process is killed. After each crash the broker has to hold what a plain model says. Then the work goes on.
+//! Topics come and go, a producer sends, and the members of a group read and commit, all on a
+//! simulated disk. At a random moment its power is cut or the process is killed. After each crash
+//! the broker has to hold what a plain model says. Then the work continues.
 
 use crate::clock;
 use crate::read;

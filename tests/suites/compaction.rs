@@ -1,5 +1,6 @@
-//! Random work on a partition that is compacted by key, beside a plain list of everything that was appended. Slow readers have to end with the
-//! right value of each key. Compactions are cut off at each change of the disk.
+//! Random work on a partition that is compacted by key, compared with a plain list of everything
+//! that was appended. Slow readers have to end with the right value of each key. Compactions are
+//! interrupted at each change of the disk.
 
 use crate::support::{repeat, size};
 use annals::disk::{Fault, Operation, SimDisk};

@@ -1,5 +1,5 @@
-//! Damaged, shortened, missing and old files. All of it is found or harmless: a log never returns a wrong record, and never silently ends
-//! too early.
+//! Damaged, shortened, missing and old files. All of it is found or harmless: a log never returns a
+//! wrong record, and never silently ends too early.
 
 use crate::support::size;
 use crate::{clock, read};

@@ -1,4 +1,5 @@
-//! Each operation of a workload fails, once or from then on. What was acknowledged before and after stays, and the next open works.
+//! Each operation of a workload fails, once or from then on. What was acknowledged before and after
+//! stays, and the next open works.
 
 use crate::support::size;
 use crate::{clock, read};

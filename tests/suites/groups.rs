@@ -1,4 +1,5 @@
-//! Groups at work: members come, go, panic, are late, and are killed. Each record is handled at least once, and none is skipped.
+//! Groups at work: members come, go, panic, are late, and are killed. Each record is handled at
+//! least once, and none is skipped.
 
 use crate::support::{TempDir, own_process, repeat, size};
 use annals::{Broker, Consumer, Durability, ErrorKind, Record, TopicOptions};

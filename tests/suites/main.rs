@@ -1,4 +1,5 @@
-//! The suites that look for lost records: on a simulated disk, on real ones, with faults, damage, threads, and beside plain models.
+//! The suites that look for lost records: on a simulated disk, on real ones, with faults, damage,
+//! threads, and against plain models.
 //!
 //! `tests/support` says how to choose their size, and how to repeat a failure.
 

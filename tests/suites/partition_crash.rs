@@ -1,5 +1,6 @@
-//! Random work on one partition. At a random moment, the power of the simulated disk is cut or the process is killed. Then the log is
-//! opened and has to hold what a plain model says. Then the work goes on.
+//! Random work on one partition. At a random moment, the power of the simulated disk is cut or the
+//! process is killed. Then the log is opened and has to hold what a plain model says. Then the work
+//! continues.
 
 use crate::support::{repeat, size};
 use crate::{clock, read};

@@ -1,4 +1,5 @@
-//! Tests the suites: each bug of `tests/planted.txt` is put into a copy of the source, and a suite has to find it within a minute.
+//! Tests the suites: each bug of `tests/planted.txt` is put into a copy of the source, and a suite
+//! has to find it within a minute.
 
 use crate::support::{size, time_limit};
 use rustix::process::{Pid, Signal, kill_process};

@@ -1,4 +1,5 @@
-//! A real process writes to a real file system. It is killed, or the power of the file system is cut.
+//! A real process writes to a real file system. It is killed, or the power of the file system is
+//! cut.
 
 use crate::read;
 use crate::support::loop_disk::{Journal, LoopDisk};

@@ -1,5 +1,5 @@
-//! Several threads append, sync, read, delete and truncate one partition at once, until the power of the simulated disk is cut.
-//! Meanwhile another thread takes crash images and opens them.
+//! Several threads append, sync, read, delete and truncate one partition at once, until the power
+//! of the simulated disk is cut. Meanwhile another thread takes crash images and opens them.
 
 use crate::support::{repeat, repeat_for, size};
 use crate::{clock, read};

@@ -14,7 +14,7 @@ fn path(name: &str) -> PathBuf {
 
 /// A copy of a golden directory, which the test may change.
 ///
-/// With `ANNALS_GOLDEN=write`, `write` first makes the golden directory anew.
+/// With `ANNALS_GOLDEN=write`, `write` first rewrites the golden directory.
 pub fn copy_of(name: &str, write: impl FnOnce(&Path) -> annals::Result<()>) -> TempDir {
     if std::env::var("ANNALS_GOLDEN").is_ok_and(|value| value == "write") {
         let written = TempDir::new();

@@ -1,4 +1,5 @@
-//! What clients have seen of a log, and whether a log may behave like that. The rules are those of Jepsen's test for Kafka.
+//! What clients have seen of a log, and whether a log may behave like that. The rules are those of
+//! Jepsen's test for Kafka.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,7 @@ pub(crate) enum Event {
     },
     /// The value was not stored, and never will be.
     Refused { value: u64 },
-    /// A client has read the value. Whoever seeks, or opens the log again, is another client.
+    /// A client has read the value. A client that seeks or reopens the log counts as a new client.
     Read {
         client: u32,
         partition: u32,
@@ -33,13 +34,13 @@ pub(crate) enum Violation {
     Duplicate { value: u64 },
     /// A value was acknowledged, and readers have seen only later ones.
     Lost { value: u64 },
-    /// A value was acknowledged, and no reader has come so far.
+    /// A value was acknowledged, and no reader has reached its offset.
     Unseen { value: u64 },
     /// A value was read that was refused, or never sent.
     Unexpected { value: u64 },
     /// A value lies before one that the same client has sent earlier.
     Reordered { value: u64 },
-    /// A reader went back, or left out an offset.
+    /// A reader went back, or skipped an offset.
     Jump {
         client: u32,
         partition: u32,
@@ -142,7 +143,8 @@ pub(crate) fn violations(history: &[Event]) -> BTreeSet<Violation> {
 mod tests {
     use super::*;
 
-    /// Client 1 sends 10 to 13. The outcome of 11 is not known, and 12 is refused. Client 2 reads the others.
+    /// Client 1 sends 10 to 13. The outcome of 11 is not known, and 12 is refused. Client 2 reads
+    /// the others.
     fn good() -> Vec<Event> {
         let mut history: Vec<_> = (10..14)
             .map(|value| Event::Sent { client: 1, value })

@@ -22,7 +22,8 @@ pub enum Journal {
 }
 
 impl LoopDisk {
-    /// Makes a file system of the kind `ext4` or `xfs`. Returns `None` if that is not possible here, and says why.
+    /// Makes a file system of the kind `ext4` or `xfs`. Returns `None` if that is not possible
+    /// here, and says why.
     pub fn new(kind: &str) -> Option<Self> {
         // In memory, where that is possible: this test is not about the disk under the image.
         let memory = Path::new("/dev/shm");
@@ -61,7 +62,8 @@ impl LoopDisk {
         self.directory.join("image")
     }
 
-    /// Cuts the power and mounts the file system again. `close` is called in between. It has to close all files on it.
+    /// Cuts the power and mounts the file system again. `close` is called in between. It has to
+    /// close all files on it.
     ///
     /// A sync that runs at this moment may return `Ok` although it has no effect.
     pub fn cut_power(&self, journal: Journal, close: impl FnOnce()) {
@@ -93,7 +95,8 @@ impl Drop for LoopDisk {
     }
 }
 
-/// Unmounts a file system. It can be busy for a moment: a process that another thread has just started inherits open files.
+/// Unmounts a file system. It can be busy for a moment: a process that another thread has just
+/// started inherits open files.
 fn unmount(path: &Path) -> Result<(), String> {
     let mut result = Ok(());
     for _ in 0..200 {
@@ -119,12 +122,13 @@ fn run(command: &mut Command) -> Result<(), String> {
     }
 }
 
-/// Writes as an append does: by copying into mapped memory, if the file permits that and is long enough.
+/// Writes as an append does: by copying into mapped memory, if the file permits that and is long
+/// enough.
 pub fn write_mapped(file: &dyn File, bytes: &[u8], at: u64) -> annals::Result<()> {
     let end = at + bytes.len() as u64;
     match file.mappable() {
         Some(descriptor) if end <= file.len()? => {
-            // SAFETY: nobody cuts the file meanwhile.
+            // SAFETY: no other code truncates the file meanwhile.
             let mut map =
                 unsafe { MmapOptions::new().len(end as usize).map_mut(&descriptor) }.unwrap();
             map[at as usize..].copy_from_slice(bytes);

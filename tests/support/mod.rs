@@ -1,4 +1,5 @@
-//! What the suites share: how much they run, their seeds, and the lines in which they say what they did.
+//! What the suites share: how much they run, their seeds, and the lines in which they say what they
+//! did.
 //!
 //! ```text
 //!     ANNALS_PROOF=quick|ci|full    how much each suite runs. `quick` is the default
@@ -19,7 +20,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime};
 
-/// The one of the three numbers that belongs to the chosen size.
+/// Picks the number for the size that `ANNALS_PROOF` has chosen.
 pub fn size(quick: u64, ci: u64, full: u64) -> u64 {
     match std::env::var("ANNALS_PROOF").as_deref() {
         Err(_) | Ok("quick") => quick,
@@ -29,7 +30,8 @@ pub fn size(quick: u64, ci: u64, full: u64) -> u64 {
     }
 }
 
-/// Calls `run` with one seed after the other, on all processors, until the numbers that it returns add up to `goal`.
+/// Calls `run` with one seed after the other, on all processors, until the numbers that it returns
+/// add up to `goal`.
 ///
 /// `what` says what is counted, for example "crash images of a partition".
 pub fn repeat(what: &str, goal: u64, run: impl Fn(u64) -> u64 + Sync) {
@@ -76,7 +78,8 @@ fn repeat_until(
                     has_failed.store(true, Relaxed);
                     let test = std::thread::current().name().unwrap_or_default().to_owned();
                     eprintln!(
-                        "{what}: failed after {:.1?}. Repeat with: ANNALS_SEED={seed} cargo test {test}",
+                        "{what}: failed after {:.1?}. Repeat with: ANNALS_SEED={seed} cargo test \
+                         {test}",
                         started.elapsed()
                     );
                 }
@@ -113,7 +116,8 @@ fn number(variable: &str) -> Option<u64> {
     )
 }
 
-/// Says that a check does not run because something is missing. For root with `CI=true` that is a failure: it can install everything.
+/// Says that a check does not run because something is missing. For root with `CI=true` that is a
+/// failure: it can install everything.
 pub fn skip(what: &str, missing: &str) {
     let is_root = std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
     let is_ci = std::env::var("CI").is_ok_and(|value| value == "true");

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 const IS_ALONE: &str = "ANNALS_TEST_IS_ALONE";
-/// A child that takes longer hangs.
+/// A child that takes longer than this is considered hung.
 const CHILD_TIME_MAX: Duration = Duration::from_secs(20);
 
 unsafe extern "C" {
@@ -20,7 +20,8 @@ pub fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// Calls `act` in a process of its own, because it changes something for the whole process. `test` is the full name of the calling test.
+/// Calls `act` in a process of its own, because it changes something for the whole process. `test`
+/// is the full name of the calling test.
 pub fn alone(test: &str, act: impl FnOnce()) {
     if std::env::var_os(IS_ALONE).is_some() {
         return act();
@@ -38,21 +39,24 @@ pub fn alone(test: &str, act: impl FnOnce()) {
     );
 }
 
-/// Ends this process without a word to its threads.
+/// Ends this process at once, without running destructors or exit handlers.
 pub fn exit_at_once() -> ! {
     // SAFETY: nothing runs after it.
     unsafe { _exit(0) }
 }
 
-/// Calls `act` in a forked child. Returns its exit code, which is 99 after a panic. `None`: the child hung or was killed.
+/// Calls `act` in a forked child. Returns its exit code, which is 99 after a panic. `None`: the
+/// child hung or was killed.
 pub fn in_a_child(act: impl FnOnce() -> i32) -> Option<i32> {
     in_a_child_with((), |()| act()).1
 }
 
-/// The same, for a child that drops or consumes its copies of some values. The caller gets them back.
+/// The same, for a child that drops or consumes its copies of some values. The caller gets them
+/// back.
 pub fn in_a_child_with<T>(values: T, act: impl FnOnce(T) -> i32) -> (T, Option<i32>) {
     let (mut status, started) = (0, Instant::now());
-    // SAFETY: the child never returns to the test harness. `kill` gets a child that was not waited for.
+    // SAFETY: the child never returns to the test harness. `kill` gets a child that was not waited
+    // for.
     unsafe {
         let child = fork();
         if child == 0 {

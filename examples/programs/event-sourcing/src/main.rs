@@ -1,9 +1,10 @@
-//! Four writers move money between accounts at the same time. No account is ever below zero, and no money appears or gets lost.
+//! Four writers move money between accounts at the same time. No account is ever below zero, and no
+//! money appears or gets lost.
 //!
 //!     cargo run -p event-sourcing
 //!
-//! Nothing is locked. Each writer decides by the events that it has read, and appends only if these were all. If not, it reads the new ones and
-//! decides again.
+//! Nothing is locked. Each writer decides based on the events that it has read, and appends only if
+//! no other event was appended meanwhile. Otherwise it reads the new events and decides again.
 
 use annals::{Broker, Durability, ErrorKind, Partition, Record, RecordBuf, Result, TopicOptions};
 use std::collections::BTreeMap;
@@ -22,7 +23,8 @@ struct Bank {
 impl Bank {
     /// Reads the events that were appended meanwhile.
     fn catch_up(&mut self, events: &Partition) -> Result<()> {
-        // Events that are not on the disk yet count as well: what this writer appends behind them cannot survive without them.
+        // Read events that are not durable yet, too. That is safe: what this writer appends after
+        // them cannot survive a power cut without them.
         for records in events.read(self.next_offset).level(Durability::Written) {
             for event in &records? {
                 let account = String::from_utf8_lossy(event.key().unwrap_or_default()).into_owned();
@@ -40,7 +42,8 @@ impl Bank {
         Ok(())
     }
 
-    /// Moves money, if there is enough. Returns how often another writer was faster, or `None` if there was not enough.
+    /// Moves money, if there is enough. Returns how often another writer was faster, or `None` if
+    /// there was not enough.
     fn transfer(
         &mut self,
         events: &Partition,
@@ -102,11 +105,12 @@ fn main() -> Result<()> {
         (transfers, conflicts) = (transfers + result.0, conflicts + result.1);
     }
 
-    // Whoever reads all events gets the same balances.
+    // Any reader of all events gets the same balances.
     let mut bank = Bank::default();
     bank.catch_up(&events)?;
     println!(
-        "{transfers} transfers, decided again {conflicts} times because another writer was faster: {:?}",
+        "{transfers} transfers, decided again {conflicts} times because another writer was faster: \
+         {:?}",
         bank.balances
     );
     assert_eq!(bank.balances.values().sum::<i64>(), 400);

@@ -1,4 +1,5 @@
-//! Flights arrive in a topic. They are cleaned, joined with the names of the carriers, and written into Parquet files, each flight once.
+//! Flights arrive in a topic. They are cleaned, joined with the names of the carriers, and written
+//! into Parquet files, each flight once.
 //!
 //!     cargo run -p flights-to-parquet
 
@@ -65,7 +66,8 @@ impl<'a> Flight<'a> {
     }
 }
 
-/// Writes what has arrived into files, until nothing comes any more. With `crashes`, it ends after the first file.
+/// Writes what has arrived into files, until no more records arrive. With `crashes`, it ends after
+/// the first file.
 fn write_files(broker: &Broker, directory: &Path, crashes: bool) -> Result<()> {
     let mut carriers = HashMap::new();
     for records in broker.topic("carriers")?.partition(0)?.read(0) {
@@ -94,7 +96,8 @@ fn write_files(broker: &Broker, directory: &Path, crashes: bool) -> Result<()> {
         let flights: Vec<_> = lines
             .filter_map(|line| Flight::new(line, &carriers))
             .collect();
-        // The name is the offset of the first flight. So after a crash, the same file is written again, and no flight is in two files.
+        // The name is the offset of the first flight. So after a crash, the same file is written
+        // again, and no flight is in two files.
         write_file(
             &directory.join(format!("{:012}.parquet", first.offset())),
             &flights,
@@ -161,7 +164,7 @@ fn main() -> Result<()> {
         }
     }
     println!("{count} flights left {delay} minutes late, and flew {miles} miles");
-    // The same, from the text.
+    // Compute the expected figures directly from the text.
     let fields = FLIGHTS
         .lines()
         .skip(1)

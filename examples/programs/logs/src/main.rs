@@ -1,4 +1,5 @@
-//! The log lines of a program go into a topic. All of them are there after a SIGKILL, and they can be searched by time.
+//! The log lines of a program go into a topic. All of them are there after a SIGKILL, and they can
+//! be searched by time.
 //!
 //!     cargo run -p logs
 //!
@@ -21,10 +22,11 @@ struct LogWriter {
 }
 
 impl Write for &LogWriter {
-    /// Is called once for each event.
+    /// Called once for each event.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        // Without `linger`, the line is in the page cache when this returns, and survives whatever happens to the process.
-        // After an error, it takes no line before a flush has returned it.
+        // Without `linger`, the line is in the page cache when this returns, and survives whatever
+        // happens to the process. After an error, the producer refuses lines until a flush has
+        // returned that error.
         self.producer
             .send(&self.topic, Record::new(line.trim_ascii()))
             .inspect_err(|_| drop(self.producer.flush().wait()))?;
@@ -39,7 +41,7 @@ impl Write for &LogWriter {
 /// Sends all events of `tracing` to the topic `logs`.
 fn log_to(broker: &Broker) -> Result<()> {
     let options = TopicOptions::new()
-        // No line waits for the disk. A power cut may take the last ones.
+        // No line waits for the disk. A power cut may lose the last lines.
         .durability(Durability::Written)
         .retention(Retention::AgeOrBytes(
             Duration::from_secs(30 * 86_400),
@@ -101,7 +103,7 @@ fn main() -> Result<()> {
     thread::sleep(Duration::from_millis(3));
     worker.kill()?;
     worker.wait()?;
-    // What it has said before it died.
+    // The lines that the worker reported before it died.
     let count = 20_000 + logged.map_while(|line| line.ok()).count();
 
     // `open_read_only` would work while the program is still logging.

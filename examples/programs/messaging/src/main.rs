@@ -1,4 +1,5 @@
-//! A web server and a worker talk over topics. The worker dies in the middle, and still each booking gets one answer and a seat of its own.
+//! A web server and a worker talk over topics. The worker dies in the middle, and still each
+//! booking gets one answer and a seat of its own.
 //!
 //!     cargo run -p messaging
 
@@ -17,7 +18,7 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
 const CLIENTS: usize = 8;
-/// Of each client.
+/// The bookings of each client.
 const BOOKINGS: usize = 50;
 static ANSWERED: AtomicUsize = AtomicUsize::new(0);
 
@@ -41,7 +42,7 @@ async fn book(
             .await
             .map_err(|_| StatusCode::GATEWAY_TIMEOUT),
         Err(_) => {
-            // After an error, the producer takes nothing before a flush has returned it.
+            // After an error, the producer refuses records until a flush has returned that error.
             let _ = server.producer.flush().await;
             Err(StatusCode::SERVICE_UNAVAILABLE)
         }
@@ -64,7 +65,8 @@ async fn deliver(server: Arc<Server>, mut replies: RecordStream) -> Result<()> {
     Ok(())
 }
 
-/// Gives out the seats of a flight. The process keeps the state of each flight, also over a crash.
+/// Gives out the seats of a flight. The process keeps the state of each flight, also across a
+/// crash.
 fn give_seat(seats_taken: &mut u32, booking: &RecordRef<'_>, output: &mut Output<'_>) {
     *seats_taken += 1;
     // The id goes back with the reply.
@@ -73,7 +75,8 @@ fn give_seat(seats_taken: &mut u32, booking: &RecordRef<'_>, output: &mut Output
     output.send("replies", reply.header("id", id));
 }
 
-/// Works until so many bookings are answered, and then ends as in a crash: what was not saved will be done again.
+/// Works until this many bookings are answered, and then ends as in a crash: what was not saved
+/// will be done again.
 fn work(broker: &Broker, answered_max: usize) -> Result<()> {
     // Replies wait for the next checkpoint, so there is one every 5 ms.
     let process = broker
@@ -146,7 +149,7 @@ fn main() -> Result<()> {
         .map(|url| thread::spawn(move || buy(&url)))
         .collect();
     work(&broker, CLIENTS * BOOKINGS / 2)?;
-    println!("the worker has died, and another one goes on");
+    println!("the worker has died, and another one takes over");
     work(&broker, CLIENTS * BOOKINGS)?;
     let seats: BTreeSet<_> = clients
         .into_iter()

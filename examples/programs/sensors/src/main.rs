@@ -1,4 +1,5 @@
-//! Sensors send readings by MQTT. Each is confirmed when it is on the disk, and a small disk keeps the newest ones.
+//! Sensors send readings by MQTT. Each is confirmed when it is on the disk, and a small disk keeps
+//! the newest ones.
 //!
 //!     cargo run -p sensors
 
@@ -28,7 +29,7 @@ fn store(mqtt: SocketAddr, log: &Partition) -> Result<Vec<Vec<u8>>> {
     let (client, mut connection) = Client::new(options, 100);
     client.subscribe("readings/#", QoS::AtLeastOnce)?;
     let (appended, to_confirm) = mpsc::channel::<(Publish, Receipt)>();
-    // While some readings wait for the disk, others arrive. One sync is good for many.
+    // While some readings wait for the disk, others arrive. One sync covers many readings.
     let confirmer = thread::spawn(move || -> Result<_> {
         let mut confirmed = Vec::new();
         for (reading, receipt) in to_confirm.iter().take(SENSORS.len() * READINGS) {
@@ -44,10 +45,10 @@ fn store(mqtt: SocketAddr, log: &Partition) -> Result<Vec<Vec<u8>>> {
         match event? {
             Event::Incoming(Packet::Publish(reading)) => {
                 let receipt = log.append([Record::new(&reading.payload).key(&reading.topic)]);
-                // If the other thread has ended, it says why.
+                // If the other thread has ended, joining it returns its error.
                 let _ = appended.send((reading, receipt));
             }
-            // What sensors send before this moment reaches nobody.
+            // Start the sensors now: readings from before the subscription would be lost.
             Event::Incoming(Packet::SubAck(_)) => {
                 for name in SENSORS {
                     thread::spawn(move || measure(mqtt, name));
@@ -87,7 +88,7 @@ fn main() -> Result<()> {
         kept.len()
     );
     assert!(start > 0 && kept == confirmed[start as usize..]);
-    // A partition has a small file beside those with records.
+    // A partition has a small state file in addition to its segments.
     assert!(bytes <= DISK_BYTES_MAX + (20 << 10));
     broker.close()?;
     Ok(fs::remove_dir_all(directory)?)

@@ -1,4 +1,5 @@
-//! SQL over topics. DataFusion sees a topic as a table, and reads only the partitions, offsets and times that a query asks for.
+//! SQL over topics. DataFusion sees a topic as a table, and reads only the partitions, offsets and
+//! times that a query asks for.
 //!
 //!     cd examples/programs/sql && cargo run
 //!
@@ -89,7 +90,8 @@ impl TableProvider for TopicTable {
         TableType::Base
     }
 
-    /// DataFusion checks all conditions again, so it does not matter if some records too many are read.
+    /// DataFusion checks all conditions again, so it does not matter if the scan returns extra
+    /// records.
     fn supports_filters_pushdown(
         &self,
         conditions: &[&Expr],
@@ -118,7 +120,7 @@ impl TableProvider for TopicTable {
             if !(partitions.0..=partitions.1).contains(&number.into()) {
                 range.end = range.start;
             }
-            // Times need not be in order, so only the first one can be looked up.
+            // Times need not be in order, so only the lower bound can be looked up.
             let first = log
                 .offset_for_time(Timestamp::from_millis(times.0))
                 .map_err(external)?
@@ -153,7 +155,7 @@ struct Scan {
     partition: i64,
     range: Range<u64>,
     table: SchemaRef,
-    /// Those of the table that the query needs.
+    /// The columns of the table that the query needs.
     columns: Vec<usize>,
     schema: SchemaRef,
 }

@@ -1,8 +1,10 @@
-//! Each change of an SQLite database is applied to a copy, once, although the program is killed again and again.
+//! Each change of an SQLite database is applied to a copy, once, although the program is killed
+//! again and again.
 //!
 //!     cargo run -p sqlite-sync [KILLS]
 //!
-//! Triggers write the changes into the table `outbox`, in the transaction of the change. From there they go into a topic, and then into the copy.
+//! Triggers write the changes into the table `outbox`, in the transaction of the change. From there
+//! they go into a topic, and then into the copy.
 
 use annals::{Broker, Header, Producer, Rebalance, Record, Topic, TopicOptions};
 use rusqlite::Connection;
@@ -69,7 +71,8 @@ fn apply_changes(broker: &Broker, path: &Path, end: u64) -> Result<()> {
     let mut copy = Connection::open(path)?;
     copy.execute_batch(&format!("{ITEMS}{POSITION}"))?;
     let other = Connection::open(path)?;
-    // The group says which member applies the changes, and the database says how far they were applied.
+    // The group says which member applies the changes, and the database says how far they were
+    // applied.
     let consumer = broker
         .consumer()
         .group("copy")
@@ -125,7 +128,7 @@ fn work(directory: &Path) -> Result<()> {
     source.execute_batch(&format!("{ITEMS}{OUTBOX}"))?;
     let copy = directory.join("copy.db");
     thread::spawn(move || {
-        // It never ends without an error. The next start goes on here.
+        // `apply_changes` returns only after an error. The next start resumes at that point.
         eprintln!("{:?}", apply_changes(&broker, &copy, u64::MAX));
         std::process::exit(1);
     });
