@@ -95,12 +95,14 @@ pub(crate) fn diverged(evidence: impl std::fmt::Display) -> Error {
 
 /// A change that all replicas of a shard apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "cluster", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) enum Command {
     /// Appends a finished batch, if the log ends at `expected_end`.
     Append {
         topic_id: u128,
         partition: u32,
         expected_end: Option<u64>,
+        #[cfg_attr(feature = "cluster", serde(with = "serde_bytes"))]
         batch: Vec<u8>,
     },
     /// Deletes all records before an offset.
@@ -157,6 +159,7 @@ pub(crate) enum Command {
 
 /// A member of a group, as the other brokers know it.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "cluster", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct GroupMember {
     pub(crate) member_id: String,
     pub(crate) client_id: Arc<str>,

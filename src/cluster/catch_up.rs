@@ -209,7 +209,7 @@ pub(crate) fn read_records(log: &Partition, from: u64) -> Result<CopiedRecords> 
     let log_start = log.log_start_offset();
     let mut batches = Vec::new();
     let time = log.read_copy(from.max(log_start), COPY_BYTES, |batch| {
-        batches.push((batch.time, batch.bytes.to_vec()))
+        batches.push((batch.time, batch.bytes.to_vec().into()))
     })?;
     let previous = from.checked_sub(1).map(|last| log.batch_summary(last));
     Ok(CopiedRecords {

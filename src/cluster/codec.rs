@@ -1,43 +1,57 @@
-//! The binary encoding of all that brokers send to each other, or store in journals and
-//! checkpoints.
+//! The encoding of all that brokers send to each other, or store in journals and checkpoints.
 //!
-//! Numbers are little-endian. Bytes, strings and lists have their length in front. Input comes from
-//! the network, a disk or a later version, so malformed input is an error and never a panic.
+//! It is CBOR (RFC 8949), written by ciborium through serde. A type only has to derive `Serialize`
+//! and `Deserialize`. These rules keep the format stable and small:
+//!
+//! - The names of fields and variants are part of the format. Their order is not.
+//! - A new field needs `#[serde(default)]`. Earlier versions skip it.
+//! - A `Vec<u8>` needs `#[serde(with = "serde_bytes")]`. Otherwise it becomes an array of numbers.
+//! - `Some(None)` and `Some(())` are read back as `None`, so they must not be encoded.
+//! - A type of another crate is encoded as its [`Mirror`].
+//!
+//! Input comes from the network, a disk or a later version, so malformed input is an error and
+//! never a panic. The decoder limits the depth of nesting. It grows strings as their bytes arrive,
+//! and reserves at most 1 MiB for a list, whatever length the input claims.
 
 use crate::{Error, Result};
-use std::collections::{BTreeMap, BTreeSet};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
-use std::ops::Range;
-use std::sync::Arc;
-
-/// The output of an encoder.
-#[derive(Default)]
-pub(crate) struct Writer(pub(crate) Vec<u8>);
-
-/// The input that a decoder has not consumed yet.
-pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
 /// A value that can be encoded and decoded.
-pub(crate) trait Wire: Sized {
-    fn write(&self, to: &mut Writer);
-    fn read(from: &mut Reader<'_>) -> Result<Self>;
-
+pub(crate) trait Wire: Serialize + DeserializeOwned {
     fn to_bytes(&self) -> Vec<u8> {
-        let mut writer = Writer::default();
-        self.write(&mut writer);
-        writer.0
+        let mut bytes = Vec::with_capacity(128);
+        encode(self, &mut bytes);
+        bytes
     }
 
     /// Decodes a value. Trailing bytes are an error.
-    fn from_bytes(bytes: &[u8]) -> Result<Self> {
-        let mut reader = Reader(bytes);
-        let value = Self::read(&mut reader)?;
-        if reader.0.is_empty() {
-            Ok(value)
-        } else {
-            Err(malformed(format_args!("{} bytes too many", reader.0.len())))
+    fn from_bytes(mut bytes: &[u8]) -> Result<Self> {
+        let value = decode(&mut bytes)?;
+        if !bytes.is_empty() {
+            return Err(malformed(format_args!("{} bytes too many", bytes.len())));
         }
+        Ok(value)
     }
+}
+
+impl<T: Serialize + DeserializeOwned> Wire for T {}
+
+/// Appends the encoding of a value to `bytes`.
+pub(crate) fn encode(value: &(impl Serialize + ?Sized), bytes: &mut Vec<u8>) {
+    ciborium::into_writer(value, bytes).expect("writing to memory cannot fail");
+}
+
+/// Decodes the value at the front of `bytes`, and leaves the rest there.
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T> {
+    use ciborium::de::Error::{Io, RecursionLimitExceeded, Semantic, Syntax};
+    ciborium::from_reader(bytes).map_err(|error| match error {
+        Io(_) => malformed("it ends too early"),
+        Syntax(position) => malformed(format_args!("byte {position} is not valid CBOR")),
+        Semantic(_, message) => malformed(message),
+        RecursionLimitExceeded => malformed("it is nested too deeply"),
+    })
 }
 
 pub(crate) fn malformed(what: impl fmt::Display) -> Error {
@@ -47,211 +61,57 @@ pub(crate) fn malformed(what: impl fmt::Display) -> Error {
     )
 }
 
-impl Writer {
-    pub(crate) fn put(&mut self, value: &impl Wire) -> &mut Self {
-        value.write(self);
-        self
+/// A type that is encoded as another one, because it must not implement serde's traits itself.
+///
+/// openraft does not promise a stable format for its types, and [`Error`] is public. A field of
+/// such a type has `#[serde(with = "mirror")]`. A whole message is wrapped in [`Mirrored`].
+pub(crate) trait Mirror: Sized {
+    type Encoded: Wire;
+
+    fn to_encoded(&self) -> Self::Encoded;
+    fn from_encoded(encoded: Self::Encoded) -> Result<Self>;
+}
+
+/// Gives serde's traits to a [`Mirror`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Mirrored<T: Mirror>(#[serde(with = "mirror")] pub(crate) T);
+
+/// The functions for `#[serde(with = "mirror")]`.
+pub(crate) mod mirror {
+    use super::{Deserialize, Deserializer, Mirror, Serialize, Serializer};
+
+    pub(crate) fn serialize<T: Mirror, S: Serializer>(value: &T, to: S) -> Result<S::Ok, S::Error> {
+        value.to_encoded().serialize(to)
     }
 
-    /// Writes the tag of an enum variant.
-    pub(crate) fn kind(&mut self, kind: u8) -> &mut Self {
-        self.0.push(kind);
-        self
-    }
-
-    pub(crate) fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
-        (bytes.len() as u32).write(self);
-        self.0.extend_from_slice(bytes);
-        self
-    }
-
-    pub(crate) fn list<'a, T: Wire + 'a>(
-        &mut self,
-        values: impl ExactSizeIterator<Item = &'a T>,
-    ) -> &mut Self {
-        (values.len() as u32).write(self);
-        values.for_each(|value| value.write(self));
-        self
+    pub(crate) fn deserialize<'de, T: Mirror, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<T, D::Error> {
+        T::from_encoded(Deserialize::deserialize(from)?).map_err(serde::de::Error::custom)
     }
 }
 
-impl<'a> Reader<'a> {
-    pub(crate) fn get<T: Wire>(&mut self) -> Result<T> {
-        T::read(self)
+impl<T: Mirror> Mirror for Option<T> {
+    type Encoded = Option<T::Encoded>;
+
+    fn to_encoded(&self) -> Self::Encoded {
+        self.as_ref().map(T::to_encoded)
     }
 
-    pub(crate) fn kind(&mut self) -> Result<u8> {
-        self.array::<1>().map(|[kind]| kind)
-    }
-
-    fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
-        let (array, rest) = self
-            .0
-            .split_first_chunk()
-            .ok_or_else(|| malformed("it ends too early"))?;
-        self.0 = rest;
-        Ok(*array)
-    }
-
-    pub(crate) fn bytes(&mut self) -> Result<&'a [u8]> {
-        let len = self.get::<u32>()? as usize;
-        self.0
-            .split_off(..len)
-            .ok_or_else(|| malformed("it ends too early"))
+    fn from_encoded(encoded: Self::Encoded) -> Result<Self> {
+        encoded.map(T::from_encoded).transpose()
     }
 }
 
-macro_rules! numbers {
-    ($($number:ty)*) => {$(
-        impl Wire for $number {
-            fn write(&self, to: &mut Writer) {
-                to.0.extend_from_slice(&self.to_le_bytes());
-            }
+impl<T: Mirror> Mirror for Vec<T> {
+    type Encoded = Vec<T::Encoded>;
 
-            fn read(from: &mut Reader<'_>) -> Result<Self> {
-                from.array().map(Self::from_le_bytes)
-            }
-        }
-    )*};
-}
-
-numbers!(u32 u64 u128);
-
-/// Implements [`Wire`] for structs. The fields are encoded in the order in which they are listed.
-macro_rules! structs {
-    ($($name:ty { $($field:ident),* })*) => {$(
-        impl Wire for $name {
-            fn write(&self, to: &mut Writer) {
-                to$(.put(&self.$field))*;
-            }
-
-            fn read(from: &mut Reader<'_>) -> Result<Self> {
-                Ok(Self { $($field: from.get()?),* })
-            }
-        }
-    )*};
-}
-
-pub(crate) use structs;
-
-structs! {
-    Range<u64> { start, end }
-}
-
-impl Wire for bool {
-    fn write(&self, to: &mut Writer) {
-        to.kind((*self).into());
+    fn to_encoded(&self) -> Self::Encoded {
+        self.iter().map(T::to_encoded).collect()
     }
 
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        match from.kind()? {
-            0 => Ok(false),
-            1 => Ok(true),
-            other => Err(malformed(format_args!("{other} is neither yes nor no"))),
-        }
-    }
-}
-
-impl Wire for String {
-    fn write(&self, to: &mut Writer) {
-        to.bytes(self.as_bytes());
-    }
-
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        String::from_utf8(from.bytes()?.to_vec()).map_err(malformed)
-    }
-}
-
-impl Wire for Vec<u8> {
-    fn write(&self, to: &mut Writer) {
-        to.bytes(self);
-    }
-
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        from.bytes().map(<[u8]>::to_vec)
-    }
-}
-
-impl Wire for Arc<str> {
-    fn write(&self, to: &mut Writer) {
-        to.bytes(self.as_bytes());
-    }
-
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        from.get::<String>().map(Into::into)
-    }
-}
-
-impl<T: Wire> Wire for Arc<T> {
-    fn write(&self, to: &mut Writer) {
-        to.put(&**self);
-    }
-
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        from.get().map(Self::new)
-    }
-}
-
-impl<T: Wire> Wire for Vec<T> {
-    fn write(&self, to: &mut Writer) {
-        to.list(self.iter());
-    }
-
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        // The count is not trusted, so no memory is reserved for it.
-        (0..from.get::<u32>()?).map(|_| from.get()).collect()
-    }
-}
-
-impl<T: Wire> Wire for Option<T> {
-    fn write(&self, to: &mut Writer) {
-        to.put(&self.is_some());
-        if let Some(value) = self {
-            to.put(value);
-        }
-    }
-
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        if from.get()? {
-            from.get().map(Some)
-        } else {
-            Ok(None)
-        }
-    }
-}
-
-impl<K: Wire + Ord, V: Wire> Wire for BTreeMap<K, V> {
-    fn write(&self, to: &mut Writer) {
-        to.put(&(self.len() as u32));
-        for (key, value) in self {
-            to.put(key).put(value);
-        }
-    }
-
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        (0..from.get::<u32>()?)
-            .map(|_| Ok((from.get()?, from.get()?)))
-            .collect()
-    }
-}
-
-impl<T: Wire + Ord> Wire for BTreeSet<T> {
-    fn write(&self, to: &mut Writer) {
-        to.list(self.iter());
-    }
-
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        from.get::<Vec<T>>()
-            .map(|values| values.into_iter().collect())
-    }
-}
-
-impl<A: Wire, B: Wire> Wire for (A, B) {
-    fn write(&self, to: &mut Writer) {
-        to.put(&self.0).put(&self.1);
-    }
-
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        Ok((from.get()?, from.get()?))
+    fn from_encoded(encoded: Self::Encoded) -> Result<Self> {
+        encoded.into_iter().map(T::from_encoded).collect()
     }
 }

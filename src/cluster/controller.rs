@@ -1,7 +1,7 @@
 //! Administration and periodic work: adding and removing brokers, placing replicas, expiring group
 //! members and offsets, and enforcing retention. The leader of each shard makes these decisions.
 
-use crate::cluster::command::Outcome;
+use crate::cluster::codec::Mirrored;
 use crate::cluster::context::{Context, MAINTENANCE_INTERVAL};
 use crate::cluster::description::{BrokerDescription, ClusterDescription, ShardDescription};
 use crate::cluster::message::Request;
@@ -214,7 +214,7 @@ impl Controller {
         let members = metrics.membership_config.membership();
         if leader != self.context.id {
             let address = &members.get_node(&leader).ok_or_else(again)?.address;
-            let response: Outcome = self
+            let Mirrored(response) = self
                 .context
                 .rpc
                 .call(
@@ -224,7 +224,7 @@ impl Controller {
                     PROPOSAL_TIMEOUT / 3,
                 )
                 .await?;
-            return response.map(drop);
+            return response;
         }
         // A broker whose removal is not committed yet still has to be found.
         let mut nodes = members

@@ -1,7 +1,6 @@
 //! The public description of a cluster.
 
-use crate::Result;
-use crate::cluster::codec::{Reader, Wire, Writer, structs};
+use serde::{Deserialize, Serialize};
 
 /// The brokers and shards of a cluster, from [`describe`](super::Cluster::describe).
 ///
@@ -9,7 +8,7 @@ use crate::cluster::codec::{Reader, Wire, Writer, structs};
 /// let description = cluster.describe()?;
 /// assert_eq!((description.brokers.len(), description.shards.len()), (1, 3));
 #[doc = example!(end)]
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ClusterDescription {
     /// The random id that the cluster got when it was founded.
@@ -30,7 +29,7 @@ pub struct ClusterDescription {
 /// let shard = cluster.describe()?.shards.remove(0);
 /// assert_eq!((shard.number, shard.brokers), (1, vec![1]));
 #[doc = example!(end)]
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ShardDescription {
     /// The number of the shard, from 1.
@@ -54,7 +53,7 @@ pub struct ShardDescription {
 /// let first = cluster.describe()?.brokers.remove(0);
 /// assert_eq!((first.number, &*first.address, first.has_vote), (1, "one", true));
 #[doc = example!(end)]
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BrokerDescription {
     /// The number that the user has given to the broker.
@@ -80,10 +79,4 @@ impl ClusterDescription {
     pub fn leader(&self) -> Option<&BrokerDescription> {
         self.brokers.iter().find(|broker| broker.is_leader)
     }
-}
-
-structs! {
-    ClusterDescription { id, name, brokers, shards }
-    ShardDescription { number, leader, brokers, is_moving }
-    BrokerDescription { number, address, is_leader, has_vote }
 }

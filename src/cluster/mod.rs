@@ -24,8 +24,8 @@
 //     description   what `Cluster::describe` returns
 //     state/        the replicated state: plain data, no disk
 //     types         openraft's types, and the runtime
-//     command       proposals, and the encoding of commands
-//     codec         the binary encoding
+//     command       proposals, and the outcomes of commands
+//     codec         the encoding: CBOR through serde
 //     transport/    frames from one broker to another
 
 mod bootstrap;
@@ -58,8 +58,7 @@ pub use transport::tls::Tls;
 pub use transport::{Inbox, Lane, Transport};
 
 use crate::broker::{Broker, BrokerOptions, Peers};
-use crate::cluster::codec::Wire;
-use crate::cluster::command::Outcome;
+use crate::cluster::codec::{Mirrored, Wire};
 use crate::cluster::context::{JournalSizes, NodeOptions};
 use crate::cluster::message::{Greeting, Request};
 use crate::cluster::node::Node;
@@ -604,8 +603,7 @@ impl Remote {
     /// # Errors
     /// As for [`Cluster::move_copy`].
     pub fn move_copy(&self, shard: u32, from: u32, to: u32) -> Result<()> {
-        self.call::<Outcome>(&Request::Move(shard, from, to))?
-            .map(drop)
+        self.call::<Mirrored<_>>(&Request::Move(shard, from, to))?.0
     }
 
     /// Removes a broker from the cluster, as [`Cluster::remove`] does.
@@ -619,7 +617,7 @@ impl Remote {
     /// # Errors
     /// As for [`Cluster::remove`].
     pub fn remove(&self, number: u32) -> Result<()> {
-        until_removed(|| self.call::<Outcome>(&Request::Remove(number))?.map(drop))
+        until_removed(|| self.call::<Mirrored<_>>(&Request::Remove(number))?.0)
     }
 }
 

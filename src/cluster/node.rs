@@ -3,6 +3,7 @@
 use crate::broker::{Broker, CLUSTER_DIRECTORY};
 use crate::cluster::bootstrap::{Bootstrap, stored_catalog};
 use crate::cluster::catch_up::read_records;
+use crate::cluster::codec::Mirrored;
 use crate::cluster::context::{Context, NodeOptions, RETRY_PAUSE};
 use crate::cluster::controller::Controller;
 use crate::cluster::message::Request;
@@ -234,7 +235,7 @@ impl Node {
             }
             Request::Move(shard, source, target) => {
                 let response = self.controller.move_copy(shard, source, target).await;
-                rpc.respond(&incoming, Lane::Control, Some(response.map(|()| 0..0)));
+                rpc.respond(&incoming, Lane::Control, Some(Mirrored(response)));
             }
             Request::Describe => {
                 let response = self.controller.describe().await;
@@ -273,7 +274,7 @@ impl Node {
             }
             Request::Remove(number) => {
                 let response = self.controller.remove(number).await;
-                rpc.respond(&incoming, Lane::Control, Some(response.map(|()| 0..0)));
+                rpc.respond(&incoming, Lane::Control, Some(Mirrored(response)));
             }
             Request::Copy(topic_id, partition, from) => {
                 let (metadata, broker) =

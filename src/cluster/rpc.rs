@@ -8,7 +8,7 @@
 //! check holds for every transport.
 
 use crate::Result;
-use crate::cluster::codec::{Reader, Wire, Writer, malformed};
+use crate::cluster::codec::{Wire, decode, encode};
 use crate::cluster::events::{Peers, Strangers};
 use crate::cluster::message::Request;
 use crate::cluster::transport::{Inbox, Lane, Transport};
@@ -18,6 +18,7 @@ use openraft::alias::OneshotSenderOf;
 use openraft::async_runtime::OneshotSender;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -26,10 +27,10 @@ use std::time::Duration;
 /// The most queued requests. Further ones are dropped, as if the network had lost them.
 const REQUESTS_MAX: usize = 10_000;
 /// The first byte of each frame. It changes whenever the meaning of a message changes.
-const VERSION: u8 = 5;
+const VERSION: u8 = 6;
 
 /// The header of each frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) kind: Kind,
     pub(super) number: u64,
@@ -37,41 +38,34 @@ pub(super) struct Header {
     pub(super) cluster: Option<ClusterId>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Kind {
-    Request = 1,
-    Response = 2,
+    Request,
+    Response,
     /// The receiver of the request is not in the sender's cluster. There is no body.
-    Refusal = 3,
+    Refusal,
 }
 
-impl Wire for Header {
-    fn write(&self, to: &mut Writer) {
-        to.kind(VERSION)
-            .kind(self.kind as u8)
-            .put(&self.number)
-            .put(&self.cluster);
+impl Header {
+    /// Encodes a frame: the version, this header, and the body.
+    pub(super) fn to_frame(self, body: &[u8]) -> Vec<u8> {
+        let mut frame = Vec::with_capacity(64 + body.len());
+        frame.push(VERSION);
+        encode(&self, &mut frame);
+        frame.extend_from_slice(body);
+        frame
     }
 
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        let version = from.kind()?;
-        if version != VERSION {
+    /// Splits a frame into its header and its body.
+    pub(super) fn split(frame: &[u8]) -> Result<(Self, &[u8])> {
+        let (version, mut rest) = frame.split_first().unwrap_or((&VERSION, &[]));
+        if *version != VERSION {
             bail!(
                 Unsupported,
                 "the frame has protocol version {version}, and this version of annals has {VERSION}"
             );
         }
-        let kind = match from.kind()? {
-            1 => Kind::Request,
-            2 => Kind::Response,
-            3 => Kind::Refusal,
-            other => return Err(malformed(format_args!("there is no frame {other}"))),
-        };
-        Ok(Self {
-            kind,
-            number: from.get()?,
-            cluster: from.get()?,
-        })
+        Ok((decode(&mut rest)?, rest))
     }
 }
 
@@ -177,9 +171,8 @@ impl Rpc {
     }
 
     fn deliver(&self, from: &str, frame: &[u8]) -> Result<()> {
-        let mut reader = Reader(frame);
-        let header: Header = reader.get()?;
-        let body = reader.0.to_vec();
+        let (header, body) = Header::split(frame)?;
+        let body = body.to_vec();
         if header.kind == Kind::Request {
             let mut requests = self.requests.lock();
             if requests.len() < REQUESTS_MAX {
@@ -211,9 +204,7 @@ impl Rpc {
     }
 
     fn send(&self, to: &str, lane: Lane, header: Header, body: &[u8]) {
-        let mut frame = header.to_bytes();
-        frame.extend_from_slice(body);
-        self.transport.send(to, lane, frame);
+        self.transport.send(to, lane, header.to_frame(body));
     }
 
     /// Sends a request, and waits for the response. The transfer time of earlier requests in the

@@ -3,7 +3,7 @@
 
 use crate::broker::CLUSTER_DIRECTORY;
 use crate::cluster::catch_up::CatchUp;
-use crate::cluster::codec::Wire;
+use crate::cluster::codec::{Mirrored, Wire};
 use crate::cluster::command::{Proposal, Sender};
 use crate::cluster::context::Context;
 use crate::cluster::message::RaftRequest;
@@ -113,7 +113,7 @@ impl Shard {
                 hard_state.update(|hard_state| {
                     hard_state.node = id;
                     hard_state.cluster = cluster;
-                    hard_state.state = Arc::new(bytes);
+                    hard_state.state = Arc::new(bytes.into());
                 })?;
             }
             // The catalog defines which cluster this broker belongs to, so it is checked by the id
@@ -402,7 +402,7 @@ impl Shard {
         };
         let present: BTreeSet<_> = members.voter_ids().collect();
         let next = members
-            .learner_ids()
+            .non_write_voter_ids()
             .filter(|node| is_wanted(node) && is_alive(&metrics, *node))
             .collect();
         members.get_joint_config().len() > 1
@@ -424,7 +424,7 @@ impl Shard {
             .map(|(node, member)| (*node, member.clone()))
             .collect();
         let ready = members
-            .learner_ids()
+            .non_write_voter_ids()
             .filter(|node| wanted.contains(&all[node].number))
             .collect();
         !present.contains(&self.id) && voters(&all, &present, &ready).contains(&self.id)
@@ -549,7 +549,7 @@ impl Shard {
         let has_same_address =
             |node: &u64| joining.get(node).is_none_or(|member| *member == all[node]);
         let ready: BTreeSet<_> = members
-            .learner_ids()
+            .non_write_voter_ids()
             .filter(is_ready)
             .filter(has_same_address)
             .collect();
@@ -578,7 +578,7 @@ impl Shard {
         };
         let is_gone = |node: &u64| !brokers.contains(&all[node].number);
         let strangers: BTreeSet<_> = members
-            .learner_ids()
+            .non_write_voter_ids()
             .filter(|node| is_gone(node) || is_replaced(node))
             .collect();
         if !strangers.is_empty() {
@@ -642,17 +642,21 @@ impl Shard {
                     rpc.respond(
                         incoming,
                         Lane::Control,
-                        raft.append_entries(request).await.ok(),
+                        raft.append_entries(request).await.ok().map(Mirrored),
                     );
                 }
                 self.appending_bytes.fetch_sub(len, Ordering::Relaxed);
             }
-            RaftRequest::Vote(request) => {
-                rpc.respond(incoming, Lane::Control, raft.vote(request).await.ok())
-            }
-            RaftRequest::PreVote(request) => {
-                rpc.respond(incoming, Lane::Control, raft.pre_vote(request).await.ok())
-            }
+            RaftRequest::Vote(request) => rpc.respond(
+                incoming,
+                Lane::Control,
+                raft.vote(request).await.ok().map(Mirrored),
+            ),
+            RaftRequest::PreVote(request) => rpc.respond(
+                incoming,
+                Lane::Control,
+                raft.pre_vote(request).await.ok().map(Mirrored),
+            ),
             RaftRequest::Install(vote, state) => {
                 let entries = state.applied.into_iter().collect();
                 if !self.can_follow(vote, entries, None).await {
@@ -664,7 +668,8 @@ impl Shard {
                     self.clone()
                         .install(&incoming.from, vote, *state)
                         .await
-                        .ok(),
+                        .ok()
+                        .map(Mirrored),
                 );
             }
             RaftRequest::Transfer(request) => {

@@ -1,16 +1,18 @@
 //! The types with which openraft is used, their encoding, and the runtime.
 //!
-//! In unit tests, everything runs on openraft's simulated runtime: one thread, and a clock that
-//! jumps to the next event.
+//! In unit tests, everything runs on a simulated runtime: one thread, and a clock that jumps to the
+//! next event.
 
 use crate::Result;
-use crate::cluster::codec::{Reader, Wire, Writer, malformed, structs};
+use crate::cluster::codec::{Mirror, malformed, mirror};
 use crate::cluster::command::Proposal;
 use openraft::alias::{EntryOf, LeaderIdOf, LogIdOf, StoredMembershipOf, VoteOf};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, TransferLeaderRequest,
+    VoteRequest, VoteResponse,
 };
 use openraft::{EntryPayload, Membership};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
@@ -19,7 +21,7 @@ use std::time::Duration;
 pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The random id that a cluster gets when it is founded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ClusterId(pub(crate) u128);
 
 impl fmt::Display for ClusterId {
@@ -28,23 +30,8 @@ impl fmt::Display for ClusterId {
     }
 }
 
-impl Wire for ClusterId {
-    fn write(&self, to: &mut Writer) {
-        to.put(&self.0);
-    }
-
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        from.get().map(Self)
-    }
-}
-
-#[cfg(not(test))]
-pub(crate) type Runtime = openraft_rt_tokio::TokioRuntime;
-#[cfg(test)]
-pub(crate) type Runtime = openraft_rt_sim::SimRuntime;
-
 /// A broker, as the membership of a shard lists it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BrokerInfo {
     /// The number that the user has given to the broker. It stays when the disk is replaced.
     pub(crate) number: u32,
@@ -52,12 +39,14 @@ pub(crate) struct BrokerInfo {
     pub(crate) address: String,
 }
 
-openraft::declare_raft_types!(pub(crate) Types: D = Proposal, R = (), Node = BrokerInfo, AsyncRuntime = Runtime);
+#[cfg(not(test))]
+openraft::declare_raft_types!(pub(crate) Types: D = Proposal, R = (), Node = BrokerInfo);
 
 pub(crate) type Entry = EntryOf<Types>;
 pub(crate) type LeaderId = LeaderIdOf<Types>;
 pub(crate) type LogId = LogIdOf<Types>;
 pub(crate) type Members = Membership<u64, BrokerInfo>;
+pub(crate) type Payload = <Types as openraft::RaftTypeConfig>::Payload;
 pub(crate) type StoredMembers = StoredMembershipOf<Types>;
 pub(crate) type Vote = VoteOf<Types>;
 
@@ -79,41 +68,147 @@ pub(crate) async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> T + Send +
     }
     #[cfg(test)]
     {
-        nap(300).await;
+        crate::cluster::tests::runtime::nap(300).await;
         work()
     }
 }
 
-/// Sleeps for a random time of up to `micros` microseconds.
-#[cfg(test)]
-pub(crate) async fn nap(micros: u64) {
-    use openraft::type_config::TypeConfigExt;
-    use rand::RngExt;
-    let random = <Runtime as openraft::AsyncRuntime>::thread_rng().random_range(1..=micros);
-    Types::sleep(std::time::Duration::from_micros(random)).await;
-}
+/// The term and the node.
+impl Mirror for LeaderId {
+    type Encoded = (u64, u64);
 
-structs! {
-    BrokerInfo { number, address }
-    LeaderId { term, node_id }
-    LogId { leader_id, index }
-    Vote { leader_id, committed }
-    AppendEntriesRequest<Types> { vote, prev_log_id, leader_commit, entries }
-    VoteRequest<Types> { vote, last_log_id, leadership_transfer }
-    VoteResponse<Types> { vote, vote_granted, last_log_id }
-}
-
-impl Wire for Members {
-    fn write(&self, to: &mut Writer) {
-        let nodes: BTreeMap<u64, BrokerInfo> = self
-            .nodes()
-            .map(|(id, member)| (*id, member.clone()))
-            .collect();
-        to.put(self.get_joint_config()).put(&nodes);
+    fn to_encoded(&self) -> Self::Encoded {
+        (self.term, self.node_id)
     }
 
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        let (voters, nodes): (Vec<BTreeSet<u64>>, BTreeMap<u64, BrokerInfo>) = from.get()?;
+    fn from_encoded((term, node_id): Self::Encoded) -> Result<Self> {
+        Ok(Self { term, node_id })
+    }
+}
+
+/// The term, the node of the leader, and the index.
+impl Mirror for LogId {
+    type Encoded = (u64, u64, u64);
+
+    fn to_encoded(&self) -> Self::Encoded {
+        (self.leader_id.term, self.leader_id.node_id, self.index)
+    }
+
+    fn from_encoded((term, node_id, index): Self::Encoded) -> Result<Self> {
+        let leader_id = LeaderId { term, node_id };
+        Ok(Self { leader_id, index })
+    }
+}
+
+/// The term, the node, and whether a majority has granted the vote.
+impl Mirror for Vote {
+    type Encoded = (u64, u64, bool);
+
+    fn to_encoded(&self) -> Self::Encoded {
+        (self.leader_id.term, self.leader_id.node_id, self.committed)
+    }
+
+    fn from_encoded((term, node_id, committed): Self::Encoded) -> Result<Self> {
+        let leader_id = LeaderId { term, node_id };
+        Ok(Self {
+            leader_id,
+            committed,
+        })
+    }
+}
+
+/// Implements [`Mirror`] for a struct of openraft whose fields are all public. The compiler then
+/// reports each field that a later openraft adds.
+macro_rules! mirror_struct {
+    ($type:ty as $encoded:ident { $($(#[$attribute:meta])* $field:ident: $field_type:ty,)* }) => {
+        #[derive(Serialize, Deserialize)]
+        pub(crate) struct $encoded {
+            $($(#[$attribute])* $field: $field_type,)*
+        }
+
+        impl Mirror for $type {
+            type Encoded = $encoded;
+
+            fn to_encoded(&self) -> $encoded {
+                $encoded { $($field: self.$field.clone(),)* }
+            }
+
+            fn from_encoded(encoded: $encoded) -> Result<Self> {
+                Ok(Self { $($field: encoded.$field,)* })
+            }
+        }
+    };
+}
+
+mirror_struct!(Entry as EncodedEntry {
+    #[serde(with = "mirror")] log_id: LogId,
+    #[serde(with = "mirror")] payload: Payload,
+});
+
+mirror_struct!(AppendEntriesRequest<Types> as EncodedAppend {
+    #[serde(with = "mirror")] vote: Vote,
+    #[serde(with = "mirror")] prev_log_id: Option<LogId>,
+    #[serde(with = "mirror")] leader_commit: Option<LogId>,
+    #[serde(with = "mirror")] entries: Vec<Entry>,
+});
+
+mirror_struct!(VoteRequest<Types> as EncodedVoteRequest {
+    #[serde(with = "mirror")] vote: Vote,
+    #[serde(with = "mirror")] last_log_id: Option<LogId>,
+    #[serde(with = "mirror")] leadership_transfer_from: Option<Vote>,
+});
+
+mirror_struct!(VoteResponse<Types> as EncodedVoteResponse {
+    #[serde(with = "mirror")] vote: Vote,
+    vote_granted: bool,
+    #[serde(with = "mirror")] last_log_id: Option<LogId>,
+});
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum EncodedPayload {
+    Blank,
+    Normal(Proposal),
+    Membership(#[serde(with = "mirror")] Members),
+}
+
+impl Mirror for Payload {
+    type Encoded = EncodedPayload;
+
+    fn to_encoded(&self) -> EncodedPayload {
+        match self {
+            Self::Blank => EncodedPayload::Blank,
+            Self::Normal(proposal) => EncodedPayload::Normal(proposal.clone()),
+            Self::Membership(members) => EncodedPayload::Membership(members.clone()),
+        }
+    }
+
+    fn from_encoded(encoded: EncodedPayload) -> Result<Self> {
+        Ok(match encoded {
+            EncodedPayload::Blank => Self::Blank,
+            EncodedPayload::Normal(proposal) => Self::Normal(proposal),
+            EncodedPayload::Membership(members) => Self::Membership(members),
+        })
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct EncodedMembers {
+    /// One set, or two during a joint consensus.
+    voters: Vec<BTreeSet<u64>>,
+    nodes: BTreeMap<u64, BrokerInfo>,
+}
+
+impl Mirror for Members {
+    type Encoded = EncodedMembers;
+
+    fn to_encoded(&self) -> EncodedMembers {
+        EncodedMembers {
+            voters: self.get_joint_config().clone(),
+            nodes: self.nodes().map(|(id, node)| (*id, node.clone())).collect(),
+        }
+    }
+
+    fn from_encoded(EncodedMembers { voters, nodes }: EncodedMembers) -> Result<Self> {
         if voters.is_empty() && nodes.is_empty() {
             return Ok(Self::default());
         }
@@ -121,67 +216,88 @@ impl Wire for Members {
     }
 }
 
-impl Wire for StoredMembers {
-    fn write(&self, to: &mut Writer) {
-        to.put(self.log_id()).put(self.membership());
+/// The entry that has set the membership, and the membership.
+impl Mirror for StoredMembers {
+    type Encoded = (Option<<LogId as Mirror>::Encoded>, EncodedMembers);
+
+    fn to_encoded(&self) -> Self::Encoded {
+        (self.log_id().to_encoded(), self.membership().to_encoded())
     }
 
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        Ok(Self::new(from.get()?, from.get()?))
-    }
-}
-
-impl Wire for Entry {
-    fn write(&self, to: &mut Writer) {
-        to.put(&self.log_id);
-        match &self.payload {
-            EntryPayload::Blank => to.kind(0),
-            EntryPayload::Normal(proposal) => to.kind(1).bytes(&proposal.0),
-            EntryPayload::Membership(members) => to.kind(2).put(members),
-        };
-    }
-
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        let log_id = from.get()?;
-        let payload = match from.kind()? {
-            0 => EntryPayload::Blank,
-            1 => EntryPayload::Normal(Proposal(from.bytes()?.into())),
-            2 => EntryPayload::Membership(from.get()?),
-            other => return Err(malformed(format_args!("there is no entry {other}"))),
-        };
-        Ok(Self { log_id, payload })
+    fn from_encoded((log_id, members): Self::Encoded) -> Result<Self> {
+        Ok(Self::new(
+            Mirror::from_encoded(log_id)?,
+            Mirror::from_encoded(members)?,
+        ))
     }
 }
 
-impl Wire for AppendEntriesResponse<Types> {
-    fn write(&self, to: &mut Writer) {
-        match self {
-            Self::Success => to.kind(0),
-            Self::PartialSuccess(last) => to.kind(1).put(last),
-            Self::Conflict => to.kind(2),
-            Self::HigherVote(vote) => to.kind(3).put(vote),
-        };
+#[derive(Serialize, Deserialize)]
+pub(crate) enum EncodedAppendResult {
+    /// The follower has all entries up to this one on disk.
+    Success(#[serde(with = "mirror")] Option<LogId>),
+    Conflict {
+        #[serde(with = "mirror")]
+        log_id: LogId,
+        #[serde(with = "mirror")]
+        hint: Option<Vec<LogId>>,
+    },
+    HigherVote(#[serde(with = "mirror")] Vote),
+}
+
+impl Mirror for AppendResult<Types> {
+    type Encoded = EncodedAppendResult;
+
+    fn to_encoded(&self) -> EncodedAppendResult {
+        match self.clone() {
+            Ok(last) => EncodedAppendResult::Success(last),
+            Err(AppendError::Conflict { log_id, hint }) => EncodedAppendResult::Conflict {
+                log_id,
+                hint: hint.map(|hint| hint.log_ids),
+            },
+            Err(AppendError::HigherVote(vote)) => EncodedAppendResult::HigherVote(vote),
+        }
     }
 
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        Ok(match from.kind()? {
-            0 => Self::Success,
-            1 => Self::PartialSuccess(from.get()?),
-            2 => Self::Conflict,
-            3 => Self::HigherVote(from.get()?),
-            other => return Err(malformed(format_args!("there is no answer {other}"))),
+    fn from_encoded(encoded: EncodedAppendResult) -> Result<Self> {
+        Ok(match encoded {
+            EncodedAppendResult::Success(last) => Ok(last),
+            EncodedAppendResult::Conflict { log_id, hint } => Err(AppendError::Conflict {
+                log_id,
+                hint: hint.map(ConflictHint::new),
+            }),
+            EncodedAppendResult::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
         })
     }
 }
 
-impl Wire for TransferLeaderRequest<Types> {
-    fn write(&self, to: &mut Writer) {
-        to.put(self.from_leader())
-            .put(self.to_node_id())
-            .put(&self.last_log_id().copied());
+#[derive(Serialize, Deserialize)]
+pub(crate) struct EncodedTransfer {
+    #[serde(with = "mirror")]
+    from: Vote,
+    to: u64,
+    #[serde(with = "mirror")]
+    last_log_id: Option<LogId>,
+}
+
+impl Mirror for TransferLeaderRequest<Types> {
+    type Encoded = EncodedTransfer;
+
+    fn to_encoded(&self) -> EncodedTransfer {
+        EncodedTransfer {
+            from: *self.from_leader(),
+            to: *self.to_node_id(),
+            last_log_id: self.last_log_id().copied(),
+        }
     }
 
-    fn read(from: &mut Reader<'_>) -> Result<Self> {
-        Ok(Self::new(from.get()?, from.get()?, from.get()?))
+    fn from_encoded(encoded: EncodedTransfer) -> Result<Self> {
+        Ok(Self::new(encoded.from, encoded.to, encoded.last_log_id))
     }
 }
+
+#[cfg(test)]
+openraft::declare_raft_types!(
+    pub(crate) Types: D = Proposal, R = (), Node = BrokerInfo,
+    AsyncRuntime = crate::cluster::tests::runtime::Runtime
+);

@@ -68,7 +68,7 @@ pub(crate) struct CopiedBatch<'a> {
 
 /// The fields of a batch's header by which replicas find out whether they have the same batch.
 #[cfg(feature = "cluster")]
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct BatchSummary {
     pub(crate) offsets: Range<u64>,
     pub(crate) leader_epoch: u32,

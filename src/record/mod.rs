@@ -58,7 +58,18 @@ pub enum TimestampSource {
 /// let partition = TopicPartition::from(("orders", 2));
 /// assert_eq!(partition.to_string(), "orders-2");
 #[doc = example!(end)]
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    serde::Serialize,
+    serde::Deserialize,
+)]
 pub struct TopicPartition {
     /// The name of the topic. Empty for a partition that belongs to none.
     pub topic: Arc<str>,

@@ -3,21 +3,23 @@
 //! The file is written whole under another name, and then renamed. So after a power cut it is
 //! either the old one or the new one.
 
-use crate::cluster::codec::{Reader, Wire, Writer, structs};
+use crate::cluster::codec::{Wire, mirror};
 use crate::cluster::types::{ClusterId, LogId, Vote};
 use crate::disk::Directory;
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 const FILE: &str = "state";
 const NEW_FILE: &str = "state-new";
 const MAGIC: &[u8; 8] = b"annalcls";
-const VERSION: u32 = 5;
+const VERSION: u32 = 6;
 
 /// The content of the file.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HardState {
     /// The id of the node or replica. It is never reused, not even by a new directory for the same
     /// broker.
@@ -29,14 +31,16 @@ pub(crate) struct HardState {
     /// Counts how often the broker was started.
     pub(crate) starts: u64,
     /// Raft's vote: the latest term, and the candidate or leader in it.
+    #[serde(with = "mirror")]
     pub(crate) vote: Option<Vote>,
     /// The last entry that was purged from the front of the journal.
+    #[serde(with = "mirror")]
     pub(crate) purged: Option<LogId>,
     /// The index of an entry minus its offset in the journal.
     pub(crate) shift: u64,
     /// The encoded state at the last checkpoint, up to which all partitions are synced. Empty
     /// before the first checkpoint.
-    pub(crate) state: Arc<Vec<u8>>,
+    pub(crate) state: Arc<ByteBuf>,
     /// Whether `state` is a snapshot of the catalog that the local topics do not match yet.
     pub(crate) is_installing: bool,
 }
@@ -109,10 +113,6 @@ fn wait_for_files<T>(act: impl Fn() -> Result<T>) -> Result<T> {
     act()
 }
 
-structs! {
-    HardState { node, cluster, cluster_name, starts, vote, purged, shift, is_installing, state }
-}
-
 /// Encodes the file: magic, version, the checksum of the body, and the body.
 fn to_file(hard_state: &HardState) -> Vec<u8> {
     let body = hard_state.to_bytes();
@@ -130,8 +130,10 @@ fn parse(bytes: &[u8]) -> Result<HardState> {
             "the file is damaged: replace the broker, as docs/cluster.md describes"
         )
     };
-    let mut reader = Reader(bytes.strip_prefix(MAGIC).ok_or_else(damaged)?);
-    let (version, crc) = (reader.get::<u32>()?, reader.get::<u32>()?);
+    let rest = bytes.strip_prefix(MAGIC).ok_or_else(damaged)?;
+    let (version, rest) = rest.split_first_chunk().ok_or_else(damaged)?;
+    let (crc, body) = rest.split_first_chunk().ok_or_else(damaged)?;
+    let version = u32::from_le_bytes(*version);
     if version != VERSION {
         bail!(
             Unsupported,
@@ -139,8 +141,8 @@ fn parse(bytes: &[u8]) -> Result<HardState> {
              {VERSION}: open the broker with the version of annals that wrote it"
         );
     }
-    if crc != crc32fast::hash(reader.0) {
+    if *crc != crc32fast::hash(body).to_le_bytes() {
         return Err(damaged());
     }
-    HardState::from_bytes(reader.0)
+    HardState::from_bytes(body)
 }

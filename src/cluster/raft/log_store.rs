@@ -5,7 +5,7 @@
 //! journal can be truncated between any two entries. The latest entries are also kept in memory,
 //! because the followers need them a moment later.
 
-use crate::cluster::codec::Wire;
+use crate::cluster::codec::{Mirror, Wire};
 use crate::cluster::raft::hard_state::HardStateFile;
 use crate::cluster::types::{Entry, LogId, Types, Vote, entry_len, on_disk};
 use crate::partition::Partition;
@@ -58,7 +58,7 @@ impl Journal {
         let last = match log.last_record()? {
             Some(records) => records
                 .last()
-                .map(|record| Entry::from_bytes(record.value()))
+                .map(|record| decode_entry(record.value()))
                 .transpose()?,
             None => None,
         };
@@ -120,7 +120,7 @@ impl Journal {
                     .update(|hard_state| hard_state.shift = shift)?;
             }
         }
-        let bytes = entry.to_bytes();
+        let bytes = entry.to_encoded().to_bytes();
         let stored = self
             .log
             .append_with(Durability::Written, [Record::new(&bytes)])
@@ -180,7 +180,7 @@ impl Journal {
                     if bytes >= bytes_max {
                         return Ok(entries);
                     }
-                    let entry = Entry::from_bytes(record.value())?;
+                    let entry = decode_entry(record.value())?;
                     bytes += entry_len(&entry);
                     next = entry.log_id.index + 1;
                     entries.push(entry);
@@ -237,6 +237,10 @@ impl Journal {
             .delete_records(next.saturating_sub(shift))
             .map(drop)
     }
+}
+
+fn decode_entry(bytes: &[u8]) -> Result<Entry> {
+    Entry::from_encoded(Wire::from_bytes(bytes)?)
 }
 
 /// Syncs all entries.

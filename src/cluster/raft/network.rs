@@ -1,6 +1,6 @@
 //! Sends the requests of openraft to the other replicas of a shard.
 
-use crate::cluster::codec::Wire;
+use crate::cluster::codec::{Mirrored, Wire};
 use crate::cluster::message::{RaftRequest, Request};
 use crate::cluster::rpc::{REQUEST_TIMEOUT, Rpc, timeout_for};
 use crate::cluster::state::{Snapshot, State};
@@ -11,7 +11,7 @@ use openraft::OptionalSend;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::TypeConfigExt;
@@ -96,7 +96,7 @@ impl RaftNetworkV2<Types> for Connection {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let bytes: usize = request.entries.iter().map(entry_len).sum();
         let lane = if request.entries.is_empty() {
             Lane::Control
@@ -104,15 +104,14 @@ impl RaftNetworkV2<Types> for Connection {
             Lane::Records
         };
         let vote = request.vote;
-        let last = request.entries.last().map(|entry| entry.log_id);
-        let last = last.or(request.prev_log_id);
+
         let request = self.request(RaftRequest::Append(request, self.acknowledged(vote)));
-        let response = self
+        let Mirrored::<AppendResult<Types>>(response) = self
             .rpc
             .call(&self.address(), lane, &request, timeout_for(bytes))
             .await
             .map_err(unreachable)?;
-        if matches!(response, AppendEntriesResponse::Success) {
+        if let Ok(last) = response {
             self.note_acknowledged(vote, last);
         }
         Ok(response)
@@ -132,7 +131,8 @@ impl RaftNetworkV2<Types> for Connection {
                 REQUEST_TIMEOUT,
             )
             .await;
-        Ok(response.map_err(unreachable)?)
+        let Mirrored(response) = response.map_err(unreachable)?;
+        Ok(response)
     }
 
     async fn pre_vote(
@@ -149,7 +149,8 @@ impl RaftNetworkV2<Types> for Connection {
                 REQUEST_TIMEOUT,
             )
             .await;
-        Ok(response.map_err(unreachable)?)
+        let Mirrored(response) = response.map_err(unreachable)?;
+        Ok(response)
     }
 
     async fn transfer_leader(
@@ -177,7 +178,7 @@ impl RaftNetworkV2<Types> for Connection {
         let timeout = timeout_for(request.to_bytes().len().max(1 << 20));
         let install = async {
             loop {
-                let response: Option<Vote> = self
+                let Mirrored::<Option<Vote>>(response) = self
                     .rpc
                     .call(&self.address(), Lane::Copies, &request, timeout)
                     .await?;

@@ -481,7 +481,7 @@ impl StateMachine {
         }
         // Otherwise a power cut could leave a journal that ends before the checkpoint.
         self.journal.sync()?;
-        let bytes = Arc::new(state.to_bytes());
+        let bytes = Arc::new(state.to_bytes().into());
         self.hard_state.update(|hard_state| {
             // A later checkpoint may have finished first.
             if State::from_bytes(&hard_state.state).is_ok_and(|other| other.applied > state.applied)
@@ -518,7 +518,7 @@ impl StateMachine {
             self.journal.sync()?;
             self.hard_state.update(|hard_state| {
                 (hard_state.state, hard_state.is_installing) =
-                    (Arc::new(inner.state.to_bytes()), true);
+                    (Arc::new(inner.state.to_bytes().into()), true);
             })?;
             self.metadata
                 .note_change(inner.state.applied.map_or(0, |entry| entry.index));

@@ -1,7 +1,6 @@
 //! The state of the catalog: topics, groups, committed offsets, and the placement of replicas.
 
 use crate::broker::{Broker, too_many_topics};
-use crate::cluster::codec::{Reader, Wire, Writer, structs};
 use crate::cluster::state::groups::GroupState;
 use crate::cluster::types::Members;
 use crate::group::offsets::{self, begin_new, key_of, topic_id_of};
@@ -9,14 +8,16 @@ use crate::record::TopicPartition;
 use crate::replication::GroupMember;
 use crate::settings::TopicOptions;
 use crate::{Error, ErrorKind, Result};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The part of the state that the catalog uses.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CatalogState {
     pub(crate) topics: BTreeMap<u128, TopicState>,
     /// The committed offsets, as keys and values of `__consumer_offsets`.
+    #[serde(with = "byte_map")]
     pub(crate) offsets: BTreeMap<Vec<u8>, Vec<u8>>,
     pub(crate) groups: BTreeMap<Arc<str>, GroupState>,
     /// By node: how often its group members were removed. This fences their late commits.
@@ -33,7 +34,7 @@ pub(crate) struct CatalogState {
 }
 
 /// A topic in the catalog.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TopicState {
     pub(crate) name: Arc<str>,
     /// The content of its settings file.
@@ -41,9 +42,27 @@ pub(crate) struct TopicState {
     pub(crate) partition_count: u32,
 }
 
-structs! {
-    CatalogState { topics, offsets, groups, removals, idle, placement, founder, removed }
-    TopicState { name, settings, partition_count }
+/// Encodes the keys and values of a map as byte strings.
+mod byte_map {
+    use serde::{Deserialize, Deserializer, Serializer};
+    use serde_bytes::{ByteBuf, Bytes};
+    use std::collections::BTreeMap;
+
+    type Map = BTreeMap<Vec<u8>, Vec<u8>>;
+
+    pub(super) fn serialize<S: Serializer>(map: &Map, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_map(
+            map.iter()
+                .map(|(key, value)| (Bytes::new(key), Bytes::new(value))),
+        )
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Map, D::Error> {
+        let map = BTreeMap::<ByteBuf, ByteBuf>::deserialize(from)?.into_iter();
+        Ok(map
+            .map(|(key, value)| (key.into_vec(), value.into_vec()))
+            .collect())
+    }
 }
 
 impl CatalogState {

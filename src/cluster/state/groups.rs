@@ -4,8 +4,8 @@
 //! its own members, as it does without a cluster. A partition moves between brokers as it moves
 //! between members: the new owner starts only after the old owner has released it.
 
-use crate::Result;
-use crate::cluster::codec::{Reader, Wire, Writer, structs};
+use serde::{Deserialize, Serialize};
+
 use crate::group::Share;
 use crate::record::TopicPartition;
 use crate::replication::GroupMember;
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A group in the catalog.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct GroupState {
     /// The members on each node.
     members: BTreeMap<u64, Vec<GroupMember>>,
@@ -21,7 +21,7 @@ pub(crate) struct GroupState {
 }
 
 /// Which broker has a partition.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Place {
     /// The node whose members may consume the partition.
     owner: Option<u64>,
@@ -223,11 +223,6 @@ impl GroupState {
     pub(crate) fn forget_topic(&mut self, name: &str) {
         self.places.retain(|partition, _| *partition.topic != *name);
     }
-}
-
-structs! {
-    GroupState { members, places }
-    Place { owner, target }
 }
 
 #[cfg(test)]

@@ -7,8 +7,9 @@ pub(super) mod catalog;
 pub(super) mod groups;
 pub(super) mod shard;
 
-use crate::Result;
-use crate::cluster::codec::{Reader, Wire, Writer, structs};
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::codec::{Mirror, Wire, mirror};
 use crate::cluster::command::Outcome;
 use crate::cluster::state::catalog::CatalogState;
 use crate::cluster::state::shard::ShardState;
@@ -22,15 +23,18 @@ pub(crate) type Snapshot = SnapshotOf<Types, State>;
 pub(crate) type SnapshotMeta = SnapshotMetaOf<Types>;
 
 /// The state of a shard. It is the same on all replicas that have applied the same entries.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct State {
+    #[serde(with = "mirror")]
     pub(crate) applied: Option<LogId>,
     /// The checksum of all entries up to `applied`.
     crc: u32,
+    #[serde(with = "mirror")]
     pub(crate) members: StoredMembers,
     /// The leader epoch, which counts the leaders. The term cannot serve, because openraft allows
     /// two leaders in one term.
     pub(crate) epoch: u32,
+    #[serde(with = "mirror")]
     leader: Option<LeaderId>,
     /// By node: its last applied proposal.
     pub(crate) sessions: BTreeMap<u64, Session>,
@@ -43,24 +47,19 @@ pub(crate) struct State {
 /// Stands for the first `count` entries of a shard. It is the same on all replicas that agree.
 ///
 /// Log ids do not prove that: after a restore, a broker can lead a second time in the same term.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Digest {
     pub(crate) count: u64,
     crc: u32,
 }
 
 /// The last applied proposal of a node. It is kept to recognize a retry, and to respond to it.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Session {
     pub(crate) number: u64,
     pub(crate) sequence: u64,
+    #[serde(with = "mirror")]
     pub(crate) outcomes: Vec<Outcome>,
-}
-
-structs! {
-    State { applied, crc, members, epoch, leader, sessions, catalog, shard }
-    Digest { count, crc }
-    Session { number, sequence, outcomes }
 }
 
 impl State {
@@ -90,7 +89,7 @@ impl State {
         match &entry.payload {
             // Hash the proposal in place, to avoid copying its records.
             EntryPayload::Normal(proposal) => hasher.update(&proposal.0),
-            _ => hasher.update(&entry.to_bytes()),
+            _ => hasher.update(&entry.to_encoded().to_bytes()),
         }
         self.crc = hasher.finalize();
         self.applied = Some(entry.log_id);

@@ -1,14 +1,14 @@
 //! The state of a data shard: where each of its partitions starts and ends.
 
 use crate::Result;
-use crate::cluster::codec::{Reader, Wire, Writer, structs};
 use crate::cluster::command::Outcome;
 use crate::partition::BatchSummary;
 use crate::record::BatchRef;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The part of the state that data shards use.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ShardState {
     /// Each partition, by the id of its topic and its number.
     pub(crate) logs: BTreeMap<(u128, u32), PartitionState>,
@@ -18,19 +18,13 @@ pub(crate) struct ShardState {
 }
 
 /// A partition in the state of its shard.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PartitionState {
     pub(crate) start: u64,
     pub(crate) end: u64,
     /// The batch that ends at `end`. It shows whether the files of a partition belong to this
     /// state.
     pub(crate) last_batch: Option<BatchSummary>,
-}
-
-structs! {
-    ShardState { logs, catalog_len }
-    PartitionState { start, end, last_batch }
-    BatchSummary { offsets, leader_epoch, max_timestamp, count, crc }
 }
 
 impl ShardState {

@@ -1,9 +1,10 @@
-//! Most of these tests use openraft's simulated runtime: one thread, simulated disks, and a clock
-//! that jumps to the next event. The same seed gives the same run.
+//! Most of these tests use a simulated runtime: one thread, simulated disks, and a clock that
+//! jumps to the next event. The same seed gives the same run.
 
 #[path = "../../../tests/support/history.rs"]
 mod history;
 mod renewal;
+pub(super) mod runtime;
 mod simulation;
 mod storage;
 mod wire;

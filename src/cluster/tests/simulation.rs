@@ -10,7 +10,7 @@ mod neighbours;
 
 use crate::broker::{Broker, BrokerOptions};
 use crate::clock::{Clock, Timestamp};
-use crate::cluster::codec::{Reader, Wire};
+use crate::cluster::codec::Wire;
 use crate::cluster::command::{Proposal, Sender};
 use crate::cluster::context::{JournalSizes, NodeOptions};
 use crate::cluster::message::{CopiedRecords, Request};
@@ -20,8 +20,9 @@ use crate::cluster::rpc::{Header, Kind};
 use crate::cluster::shard::Shard;
 use crate::cluster::state::Session;
 use crate::cluster::tests::history::{Event, violations};
+use crate::cluster::tests::runtime::{Runtime, nap};
 use crate::cluster::transport::{Inbox, Lane, Transport};
-use crate::cluster::types::{BrokerInfo, Runtime, Types, nap};
+use crate::cluster::types::{BrokerInfo, Types};
 use crate::cluster::{Cluster, Handle, MemoryNetwork, NodeCell};
 use crate::disk::{Fault, Operation, SimDisk};
 use crate::partition::Partition;
@@ -36,7 +37,7 @@ use openraft::AsyncRuntime;
 use openraft::alias::InstantOf;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
-use rand::RngExt;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -48,7 +49,7 @@ use std::time::Duration;
 const PARTITIONS: u32 = 2;
 
 fn below(end: u64) -> u64 {
-    Runtime::thread_rng().random_range(0..end)
+    Runtime::below(end)
 }
 
 async fn sleep(millis: u64) {
@@ -106,8 +107,8 @@ impl Transport for NetTransport {
 
     fn send(&self, to: &str, lane: Lane, frame: Vec<u8>) {
         let link = (self.1.clone(), to.to_owned());
-        let mut reader = Reader(&frame);
-        let is_yes = reader.get::<Header>().unwrap().kind == Kind::Response && reader.0 == [1];
+        let (header, body) = Header::split(&frame).unwrap();
+        let is_yes = header.kind == Kind::Response && body == true.to_bytes();
         let (bad_percent, more_delay) = {
             let mut state = self.0.0.lock();
             if lane == Lane::Records
@@ -1517,7 +1518,7 @@ fn only_the_replica_that_asks_to_leave_is_removed() {
             members().get_joint_config().len() == 1
         })
         .await;
-        assert_eq!(members().learner_ids().count(), 2);
+        assert_eq!(members().non_write_voter_ids().count(), 2);
     });
 }
 

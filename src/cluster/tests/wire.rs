@@ -1,18 +1,18 @@
 //! The formats of messages and records: nothing is lost on the way, nothing that is damaged makes a
 //! broker panic, and the bytes stay the same.
 
-use crate::cluster::codec::Wire;
-use crate::cluster::command::{Outcome, Proposal, Sender};
+use crate::cluster::codec::{Mirrored, Wire};
+use crate::cluster::command::{Proposal, Sender};
 use crate::cluster::message::{CopiedRecords, RaftRequest, Request};
 use crate::cluster::raft::hard_state::HardState;
 use crate::cluster::rpc::{Header, Kind};
 use crate::cluster::state::State;
-use crate::cluster::types::{BrokerInfo, ClusterId, Entry, LeaderId, LogId, Vote};
+use crate::cluster::types::{BrokerInfo, ClusterId, Entry, LeaderId, LogId, Types, Vote};
 use crate::partition::BatchSummary;
 use crate::record::TopicPartition;
 use crate::replication::{Command, GroupMember};
 use crate::{Error, ErrorKind};
-use openraft::raft::TransferLeaderRequest;
+use openraft::raft::{AppendError, AppendResult, ConflictHint, TransferLeaderRequest};
 use openraft::{EntryPayload, Membership};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -144,13 +144,26 @@ fn values_come_back_as_they_were() {
         EntryPayload::Normal(proposal.clone()),
         EntryPayload::Membership(members),
     ] {
-        travel(&Entry {
+        travel(&Mirrored(Entry {
             log_id: log_id(3),
             payload,
-        });
+        }));
     }
-    for outcome in [Ok(3..5), Err(Error::new(ErrorKind::Fenced, "too late"))] {
-        travel::<Outcome>(&outcome);
+    for outcome in [Ok(3..5_u64), Err(Error::new(ErrorKind::Fenced, "too late"))] {
+        travel(&Mirrored(outcome));
+    }
+    let conflict = AppendError::Conflict {
+        log_id: log_id(3),
+        hint: Some(ConflictHint::new(vec![log_id(1), log_id(2)])),
+    };
+    let results = [
+        Ok(None),
+        Ok(Some(log_id(3))),
+        Err(conflict),
+        Err(AppendError::HigherVote(vote)),
+    ];
+    for result in results {
+        travel(&Mirrored::<AppendResult<Types>>(result));
     }
     let transfer = RaftRequest::Transfer(TransferLeaderRequest::new(vote, 1, Some(log_id(2))));
     let transfer = Request::Raft(1, 2, Box::new(transfer));
@@ -173,7 +186,7 @@ fn values_come_back_as_they_were() {
             count: 2,
             crc: 10,
         }),
-        batches: vec![(3, vec![4])],
+        batches: vec![(3, vec![4].into())],
     });
     travel(&Header {
         kind: Kind::Refusal,
@@ -181,7 +194,7 @@ fn values_come_back_as_they_were() {
         cluster: Some(ClusterId(2)),
     });
     travel(&State::default());
-    let (vote, purged, state) = (Some(vote), Some(log_id(3)), Arc::new(vec![5]));
+    let (vote, purged, state) = (Some(vote), Some(log_id(3)), Arc::new(vec![5].into()));
     travel(&HardState {
         node: 1,
         cluster: Some(ClusterId(6)),
@@ -217,35 +230,46 @@ fn the_bytes_of_an_entry_stay_the_same() {
         log_id: log_id(3),
         payload: EntryPayload::Normal(proposal),
     };
-    let hex: String = entry
-        .to_bytes()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
-    let numbers = [
-        "0100000000000000",
-        "0200000000000000",
-        "0300000000000000",
-        "01",
-        "40000000",
-    ];
-    let sender = [
-        "0400000000000000",
-        "0500000000000000",
-        "0600000000000000",
-        "0700000000000000",
-        "01000000",
-    ];
-    let append = [
-        "01",
-        "0a000000000000000000000000000000",
-        "0b000000",
-        "00",
-        "02000000",
-        "cccd",
-    ];
+    let sender: &[u8] = b"\xa4\x64node\x04\x67session\x05\x68sequence\x06\x6bcatalog_len\x07";
+    let commands: &[u8] = b"\x81\xa1\x66Append\xa4\x68topic_id\x0a\x69partition\x0b\
+        \x6cexpected_end\xf6\x65batch\x42\xcc\xcd";
+    let header: &[u8] = b"\xa2\x66log_id\x83\x01\x02\x03\x67payload\xa1\x66Normal\x58\x5d";
     assert_eq!(
-        hex,
-        [numbers.concat(), sender.concat(), append.concat()].concat()
+        Mirrored(entry).to_bytes().escape_ascii().to_string(),
+        [header, sender, commands]
+            .concat()
+            .escape_ascii()
+            .to_string()
     );
+}
+
+#[test]
+fn fields_and_error_kinds_of_a_later_version_are_tolerated() {
+    let sender = b"\xa5\x64node\x04\x63new\x82\x01\xa0\x67session\x05\x68sequence\x06\
+        \x6bcatalog_len\x07";
+    assert_eq!(Sender::from_bytes(sender).unwrap().catalog_len, 7);
+    let error = b"\xa1\x63Err\xa2\x64kind\x63New\x67message\x62no";
+    let error = Mirrored::<crate::Result<()>>::from_bytes(error)
+        .unwrap()
+        .0
+        .unwrap_err();
+    assert_eq!((error.kind(), &*error.to_string()), (ErrorKind::Io, "no"));
+}
+
+/// An allocation of these lengths would abort the process, and this depth would overflow its stack.
+#[test]
+fn lengths_and_nesting_are_not_trusted() {
+    let huge = (1_u64 << 60).to_be_bytes();
+    let with_huge = |start: &[u8]| [start, &huge].concat();
+    let errors = [
+        Proposal::from_bytes(&with_huge(b"\x5b")).err(),
+        Proposal::from_bytes(&with_huge(b"\x9b")).err(),
+        String::from_bytes(&with_huge(b"\x7b")).err(),
+        Vec::<Command>::from_bytes(&with_huge(b"\x9b")).err(),
+        State::from_bytes(&with_huge(b"\xa1\x68sessions\xbb")).err(),
+        State::from_bytes(&[&b"\xa1\x63new"[..], &[0x81; 100_000]].concat()).err(),
+    ];
+    for error in errors {
+        assert_eq!(error.unwrap().kind(), ErrorKind::Corrupt);
+    }
 }

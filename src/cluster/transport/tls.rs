@@ -69,10 +69,12 @@ impl Tls {
                 .add(authority)
                 .map_err(|error| invalid("the certificate of the authority", error))?;
         }
-        let (roots, provider) = (
-            Arc::new(roots),
-            Arc::new(crypto::aws_lc_rs::default_provider()),
-        );
+        let roots = Arc::new(roots);
+        #[allow(
+            deprecated,
+            reason = "ring has no post-quantum key exchange, but needs no CMake"
+        )]
+        let provider = Arc::new(crypto::ring::default_provider());
         let verifier =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
         let verifier =
