@@ -19,7 +19,7 @@
 
 use crate::disk::{Directory, File, RealDirectory};
 use crate::log::state::{self, State, Synced};
-use crate::record::{BatchRef, RecordRef};
+use crate::record::{BatchProducer, BatchRef, Compression, Outcome, RecordRef};
 use crate::segment::{self, Frame, Frames, HEADER_LEN, Name, Segment};
 use crate::{Error, Result};
 use std::fmt;
@@ -228,18 +228,31 @@ fn batch_text(frame: Frame, batch: BatchRef<'_>) -> String {
         "batch base_offset={base_offset} records={count} next_offset={next_offset} bytes={len} synced={synced} \
          base_timestamp={base_timestamp} max_timestamp={max_timestamp}"
     );
-    if let Some((id, epoch, sequence)) = batch.producer() {
-        text += &format!(" producer_id={id} producer_epoch={epoch} base_sequence={sequence}");
+    match batch.compression() {
+        Ok(Compression::None) => {}
+        Ok(compression) => text += &format!(" compression={compression}"),
+        Err(_) => text += " compression=unknown",
     }
-    for (name, is_set) in [
-        ("control", batch.is_control()),
-        ("transactional", batch.is_transactional()),
-    ] {
-        text += &if is_set {
-            format!(" {name}=true")
-        } else {
-            String::new()
+    if let Some(BatchProducer {
+        id,
+        epoch,
+        base_sequence,
+    }) = batch.producer()
+    {
+        text += &format!(" producer_id={id} producer_epoch={epoch} base_sequence={base_sequence}");
+    }
+    if batch.is_transactional() {
+        text += " transactional=true";
+    }
+    if batch.is_control() {
+        text += " control=true";
+    }
+    if let Some(marker) = batch.marker() {
+        let outcome = match marker.outcome {
+            Outcome::Aborted => "abort",
+            Outcome::Committed => "commit",
         };
+        text += &format!(" marker={outcome} transaction={}", marker.transaction);
     }
     text
 }

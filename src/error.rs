@@ -83,6 +83,26 @@ pub(crate) enum Reason {
     InvalidPartitions,
     /// Another setting of a topic is outside its bounds.
     InvalidSetting,
+
+    // Batches.
+    /// A client's batch has a wrong checksum or an unknown version.
+    DamagedBatch,
+    /// A client's batch breaks a rule of the format or of its topic.
+    InvalidBatch,
+    /// A batch is above `batch_bytes_max`, or too large when it is decompressed.
+    BatchTooLarge,
+    /// A client's timestamps are too far in the future, or claim to be the time of the append.
+    InvalidTimestamp,
+    /// annals was built without the codec of a batch.
+    UnsupportedCompression,
+
+    // Producers.
+    /// A newer instance of the producer has written to the partition.
+    OldProducerEpoch,
+    /// A batch neither has the producer's next sequence nor repeats one of its last batches.
+    OutOfOrderSequence,
+    /// A batch does not belong to the transaction that is open, or there is none.
+    InvalidTransactionState,
 }
 
 /// What the caller can do about an [`Error`].

@@ -189,8 +189,8 @@ pub use partition::{Partition, PartitionOptions, PartitionStats};
 pub use producer::{Partitioner, Producer, ProducerOptions};
 pub use receipt::{Durability, Receipt, Stored};
 pub use record::{
-    AsRecord, Batch, Header, OwnedRecord, OwnedRecordIter, Record, RecordBuf, RecordIter,
-    RecordRef, Records, Timestamp, TimestampSource, TopicPartition,
+    AsRecord, Batch, Compression, Header, Isolation, OwnedRecord, OwnedRecordIter, Record,
+    RecordBuf, RecordIter, RecordRef, Records, Timestamp, TimestampSource, TopicPartition,
 };
 pub use schedule::Maintenance;
 pub use segment::Damage;

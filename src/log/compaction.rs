@@ -43,7 +43,7 @@ const KEY_BYTES: usize = 64;
 const BUSY_DELAY: Duration = Duration::from_secs(1);
 /// The delay before a retry after an error, such as a full disk.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
-/// The delay before a retry after damage was found, which does not go away by itself.
+/// The delay before a retry after damage or a missing codec. Neither goes away by itself.
 const DAMAGE_DELAY: Duration = Duration::from_secs(3600);
 
 /// When a log may be compacted next, by the monotonic clock.
@@ -74,7 +74,7 @@ pub(super) fn advance(log: &Log) -> Result<Option<Duration>> {
             return Err(error);
         }
         let delay = match error.kind() {
-            ErrorKind::Corrupt => DAMAGE_DELAY,
+            ErrorKind::Corrupt | ErrorKind::Unsupported => DAMAGE_DELAY,
             _ => RETRY_DELAY,
         };
         log.lock_upkeep().compaction.retry_at = log.now().saturating_add(delay);
@@ -437,10 +437,10 @@ impl Pass {
                     self.keys_bytes += key.len() + KEY_BYTES;
                 }
             }
-            if let Some((producer, ..)) = batch.producer()
+            if let Some(producer) = batch.producer()
                 && self
                     .producers
-                    .insert(producer, batch.base_offset())
+                    .insert(producer.id, batch.base_offset())
                     .is_none()
             {
                 self.keys_bytes += KEY_BYTES;
@@ -495,7 +495,7 @@ impl Pass {
             }
             let mut framed = if removed_count > 0 {
                 let kept = records.iter().map(|record| !self.removes(&record));
-                batch.retain(kept).expect("the batch was decoded")
+                batch.retain(kept)?
             } else {
                 [&[0; FRAME_LEN], batch.bytes].concat()
             };
@@ -537,9 +537,9 @@ impl Pass {
     /// Whether a batch without records can be merged with its neighbours. The last batch of each
     /// producer stays, because it holds the sequence number that has to come next.
     fn can_merge(&self, batch: BatchRef<'_>) -> bool {
-        let is_last = batch.producer().is_some_and(|(producer, ..)| {
+        let is_last = batch.producer().is_some_and(|producer| {
             self.producers
-                .get(&producer)
+                .get(&producer.id)
                 .is_none_or(|last| *last <= batch.base_offset())
         });
         !batch.is_control() && !is_last
@@ -712,13 +712,12 @@ pub(super) fn damage(frames: &Frames, segment: &Segment, offset: u64) -> Error {
     }
 }
 
-/// The records of the current batch. A compressed batch yields none, so it stays as it is.
+/// The records of the current batch.
+///
+/// If the codec of the batch is missing, the pass has to fail. If it went on, it could remove a
+/// tombstone and leave the deleted value in this batch.
 pub(super) fn decode(frames: &Frames) -> Result<Records> {
-    Ok(unless(
-        ErrorKind::Unsupported,
-        frames.decode(&TopicPartition::default()),
-    )?
-    .unwrap_or_default())
+    frames.decode(&TopicPartition::default())
 }
 
 #[cfg(all(test, feature = "cluster", feature = "sim"))]
@@ -823,7 +822,7 @@ mod tests {
             found.push((
                 batch.base_offset()..batch.next_offset(),
                 batch.count(),
-                batch.producer().map(|(producer, ..)| producer),
+                batch.producer().map(|producer| producer.id),
             ));
         })
         .unwrap();

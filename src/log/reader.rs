@@ -328,7 +328,7 @@ impl Reader {
                 Some(cursor) => cursor,
                 None => cursor.insert(self.open_cursor(&mut purges)?),
             };
-            match frames.records(segment, self.position..end, &log.id)? {
+            match frames.records(segment, self.position..end, &log.id, &|_| false)? {
                 Some(records) => {
                     self.position = records.next_offset().unwrap_or(self.position);
                     if !records.is_empty() {

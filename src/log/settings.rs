@@ -2,7 +2,9 @@
 
 use crate::error::Reason;
 use crate::receipt::Durability;
-use crate::record::{Batch, FRAME_LEN, TimestampSource, TopicPartition};
+use crate::record::{
+    Batch, BatchRules, FRAME_LEN, SealedBatch, Timestamp, TimestampSource, TopicPartition,
+};
 use crate::settings::{Compaction, TopicOptions};
 use crate::{Error, Result};
 use parking_lot::Mutex;
@@ -102,6 +104,26 @@ impl LiveSettings {
             return Err(self.refusal(id, batch));
         }
         Ok(())
+    }
+
+    /// Checks the bytes that a Kafka client has sent for the log `id`. `now` is the time of day.
+    #[allow(dead_code, reason = "the Kafka server will use it")]
+    pub(crate) fn seal(
+        &self,
+        id: &TopicPartition,
+        bytes: &[u8],
+        now: Timestamp,
+    ) -> Result<SealedBatch> {
+        if is_internal_name(&id.topic) {
+            return Err(belongs_to_annals(&id.topic));
+        }
+        let rules = BatchRules {
+            bytes_max: self.batch_bytes_max(),
+            needs_keys: self.needs_keys(),
+            timestamps: self.timestamps(),
+            now,
+        };
+        SealedBatch::from_client(bytes, &rules)
     }
 
     #[cold]

@@ -1,16 +1,22 @@
-//! Kafka's record batch, version 2: in memory, on disk and on the wire. `docs/format.md` describes it byte by byte.
+//! Kafka's record batch, version 2: in memory, on disk and on the wire. `docs/format.md` describes
+//! it byte by byte.
 //!
-//! The checksum does not cover the offset, so a batch is complete before its place in the log is known.
+//! The checksum does not cover the offset, so a batch is complete before its place in the log is
+//! known.
 //!
-//! Stored batches are checked in two steps. [`BatchRef::verify`] compares the checksum: this finds damage. [`BatchRef::decode`] decodes all
-//! records: this finds batches that were wrong from the start. Both happen while records are read. So all errors come from the read, and
-//! none is left for the code that goes through the records.
+//! Stored batches are checked in two steps. [`BatchRef::verify`] compares the checksum, which finds
+//! damage. Decoding all records finds batches that were wrong from the start. Both happen while
+//! records are read. So all errors come from the read, and iterating over the records cannot fail.
 
+use super::compression::RECORDS_LEN_MAX;
 use super::decode::{Entry, Span, decode_records, decode_single};
-use super::{AsRecord, Header, Record, TimestampSource};
+use super::{AsRecord, Compression, Header, Marker, Outcome, Record, TimestampSource};
 use crate::clock::Timestamp;
+use crate::error::Reason;
 use crate::{Error, ErrorKind, Result};
+use std::borrow::Cow;
 use std::cell::Cell;
+use std::io;
 use std::ops::Range;
 
 /// Bytes in front of each batch that belong to the segment.
@@ -26,7 +32,6 @@ const RESTART: [u8; 4] = [0x54, 0x64, 0x1f, 0x64];
 
 // Where the fields of a batch begin. All are big-endian.
 pub(super) const LENGTH: usize = 8;
-#[cfg(any(test, feature = "cluster"))]
 pub(super) const LEADER_EPOCH: usize = 12;
 pub(super) const MAGIC: usize = 16;
 pub(super) const CRC: usize = 17;
@@ -46,7 +51,6 @@ pub(super) const NULL: u64 = 1;
 pub(super) const FIELDS_LEN_MAX: usize = 5 + 1 + 10 + 5 + 5 + 5 + 5;
 pub(super) const COMPRESSION: u16 = 0b111;
 pub(super) const APPEND_TIME: u16 = 1 << 3;
-#[cfg(any(test, feature = "cli"))]
 pub(super) const TRANSACTIONAL: u16 = 1 << 4;
 pub(super) const CONTROL: u16 = 1 << 5;
 
@@ -419,7 +423,7 @@ fn grow(buffer: &mut Vec<u8>, len: usize) -> &mut [u8] {
 
 /// Writes the fields that depend on all others.
 #[inline(always)]
-fn seal(batch: &mut [u8]) {
+pub(super) fn seal(batch: &mut [u8]) {
     let length = (batch.len() - LENGTH - 4) as u32;
     put(batch, LENGTH, length.to_be_bytes());
     let crc = checksum(batch);
@@ -513,6 +517,16 @@ fn put_headers(to: &mut [u8], at: usize, headers: &[Header<'_>]) -> usize {
     at
 }
 
+/// The fields of a batch that idempotent and transactional producers set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct BatchProducer {
+    pub(crate) id: i64,
+    /// Grows when another instance of the producer takes over the id.
+    pub(crate) epoch: i16,
+    /// The producer's number for the first record. It is -1 in a marker.
+    pub(crate) base_sequence: i32,
+}
+
 /// A stored batch.
 #[derive(Clone, Copy)]
 pub(crate) struct BatchRef<'a> {
@@ -542,7 +556,7 @@ impl<'a> BatchRef<'a> {
     /// The length that the header in `bytes` gives its batch. 0: this is no header.
     pub(crate) fn len(bytes: &[u8]) -> usize {
         if bytes[MAGIC] == VERSION {
-            u32::from_be_bytes(field(bytes, LENGTH)) as usize + LENGTH + 4
+            (u32::from_be_bytes(field(bytes, LENGTH)) as usize).saturating_add(LENGTH + 4)
         } else {
             0
         }
@@ -601,7 +615,7 @@ impl<'a> BatchRef<'a> {
         u32::from_be_bytes(field(self.header, CRC))
     }
 
-    fn attributes(&self) -> u16 {
+    pub(super) fn attributes(&self) -> u16 {
         u16::from_be_bytes(field(self.header, ATTRIBUTES))
     }
 
@@ -610,69 +624,166 @@ impl<'a> BatchRef<'a> {
         i64::from_be_bytes(field(self.header, BASE_TIMESTAMP))
     }
 
-    /// Whether the batch holds marks of transactions instead of records.
+    /// Whether the batch holds the marker of a transaction instead of records.
     pub(crate) fn is_control(&self) -> bool {
         self.attributes() & CONTROL != 0
     }
 
     /// Whether the records belong to a transaction.
-    #[cfg(any(test, feature = "cli"))]
     pub(crate) fn is_transactional(&self) -> bool {
         self.attributes() & TRANSACTIONAL != 0
     }
 
-    /// Id and epoch of the producer, and its number for the first record. Kafka's idempotent producers have them.
-    pub(crate) fn producer(&self) -> Option<(i64, i16, i32)> {
+    /// `None`: the producer does not number its records.
+    pub(crate) fn producer(&self) -> Option<BatchProducer> {
         let id = i64::from_be_bytes(field(self.header, PRODUCER_ID));
-        let epoch = i16::from_be_bytes(field(self.header, PRODUCER_EPOCH));
-        (id >= 0).then(|| {
-            (
-                id,
-                epoch,
-                i32::from_be_bytes(field(self.header, BASE_SEQUENCE)),
-            )
+        (id >= 0).then(|| BatchProducer {
+            id,
+            epoch: i16::from_be_bytes(field(self.header, PRODUCER_EPOCH)),
+            base_sequence: i32::from_be_bytes(field(self.header, BASE_SEQUENCE)),
         })
     }
 
-    /// A copy with a frame in front. `keep` says of each record whether it stays. It covers the same offsets.
-    ///
-    /// `None`: the batch does not consist of good records.
-    pub(crate) fn retain(&self, keep: impl Iterator<Item = bool>) -> Option<Vec<u8>> {
-        let mut copy = vec![0; FRAME_LEN];
-        copy.extend_from_slice(&self.bytes[..BATCH_HEADER_LEN]);
-        let (mut at, mut count) = (BATCH_HEADER_LEN, 0_u32);
-        for is_kept in keep {
-            let (_, end) = Span::decode(self.bytes, at)?;
-            if is_kept {
-                copy.extend_from_slice(self.bytes.get(at..end)?);
-                count += 1;
-            }
-            at = end;
+    /// The marker in this batch. `None`: it is no control batch, or one of another kind.
+    #[allow(dead_code, reason = "the log will use it")]
+    pub(crate) fn marker(&self) -> Option<Marker> {
+        if !self.is_control() {
+            return None;
         }
-        put(&mut copy, FRAME_LEN + COUNT, count.to_be_bytes());
-        seal(&mut copy[FRAME_LEN..]);
-        Some(copy)
+        let producer = self.producer()?;
+        let mut entries = Vec::new();
+        let records = BATCH_HEADER_LEN..self.bytes.len();
+        decode_records(*self, self.bytes, records, &mut entries)?;
+        let record = entries.first()?;
+        // Key and value begin with their version.
+        let outcome = match record.key.of(self.bytes)? {
+            [_, _, 0, 0, ..] => Outcome::Aborted,
+            [_, _, 0, 1, ..] => Outcome::Committed,
+            _ => return None,
+        };
+        let transaction = record.value.of(self.bytes)?.get(2..)?.first_chunk()?;
+        Some(Marker {
+            producer_id: producer.id,
+            producer_epoch: producer.epoch,
+            transaction: u32::from_be_bytes(*transaction),
+            outcome,
+        })
     }
 
-    /// Decodes the records of this batch, which lies in `buffer` behind the frame at `position`, and adds them to `entries`.
+    /// # Errors
+    /// `Corrupt` if the attributes have a number that no codec has.
+    pub(crate) fn compression(&self) -> Result<Compression> {
+        let number = usize::from(self.attributes() & COMPRESSION);
+        let known = Compression::ALL.get(number).copied();
+        known.ok_or_else(|| error!(Corrupt, "{self} has the unknown compression {number}"))
+    }
+
+    /// The bytes of the records, decompressed if necessary.
     ///
     /// # Errors
-    /// `Unsupported` if the batch is compressed, `Corrupt` if it does not consist of good records.
+    /// As [`BatchRef::copy_records`].
+    pub(super) fn plain_records(&self) -> Result<Cow<'a, [u8]>> {
+        if self.compression()? == Compression::None {
+            return Ok(Cow::Borrowed(&self.bytes[BATCH_HEADER_LEN..]));
+        }
+        let mut records = Vec::new();
+        self.copy_records(&mut records)?;
+        Ok(Cow::Owned(records))
+    }
+
+    /// Adds the bytes of the records to `to`, decompressed if necessary. After an error, a part of
+    /// them may have been added.
+    ///
+    /// # Errors
+    /// - `Unsupported` if annals was built without the codec.
+    /// - `TooLarge` if the records are above [`RECORDS_LEN_MAX`].
+    /// - `Corrupt` if they cannot be decompressed.
+    pub(super) fn copy_records(&self, to: &mut Vec<u8>) -> Result<()> {
+        let compression = self.compression()?;
+        let codec = compression.codec().map_err(|error| error.at(self))?;
+        (codec.decompress)(&self.bytes[BATCH_HEADER_LEN..], to, RECORDS_LEN_MAX).map_err(|error| {
+            if error.kind() == io::ErrorKind::FileTooLarge {
+                error!(
+                    TooLarge,
+                    "{self} has more than {RECORDS_LEN_MAX} bytes when it is decompressed"
+                )
+                .because(Reason::BatchTooLarge)
+            } else {
+                let message = format_args!("{self} cannot be decompressed with {compression}");
+                Error::with_source(ErrorKind::Corrupt, message, error)
+            }
+        })
+    }
+
+    /// A batch with this header and other `records`, behind room for its frame. The records are
+    /// compressed if that makes them smaller.
+    pub(super) fn with_records(
+        &self,
+        records: &[u8],
+        count: usize,
+        mut compression: Compression,
+    ) -> Result<Vec<u8>> {
+        let codec = compression.codec()?;
+        let mut framed = [&[0; FRAME_LEN][..], self.header].concat();
+        let start = framed.len();
+        let is_compressible = (1..=RECORDS_LEN_MAX).contains(&records.len());
+        if is_compressible {
+            (codec.compress)(records, &mut framed)?;
+        }
+        if !is_compressible || framed.len() - start > records.len() {
+            compression = Compression::None;
+            framed.truncate(start);
+            framed.extend_from_slice(records);
+        }
+        let batch = &mut framed[FRAME_LEN..];
+        let attributes = self.attributes() & !COMPRESSION | compression as u16;
+        put(batch, ATTRIBUTES, attributes.to_be_bytes());
+        put(batch, COUNT, (count as u32).to_be_bytes());
+        seal(batch);
+        Ok(framed)
+    }
+
+    /// A copy with a frame in front. `keep` says of each record whether it stays. The copy covers
+    /// the same offsets, and is compressed with the same codec.
+    ///
+    /// # Errors
+    /// As [`Records::decode`](super::Records::decode).
+    pub(crate) fn retain(&self, keep: impl Iterator<Item = bool>) -> Result<Vec<u8>> {
+        let records = self.plain_records()?;
+        let mut kept = Vec::new();
+        let (mut at, mut count) = (0, 0);
+        for is_kept in keep {
+            let record = Span::decode(&records, at).and_then(|(_, end)| records.get(at..end));
+            let record = record.ok_or_else(|| self.wrong_records())?;
+            if is_kept {
+                kept.extend_from_slice(record);
+                count += 1;
+            }
+            at += record.len();
+        }
+        self.with_records(&kept, count, self.compression()?)
+    }
+
+    /// Decodes the records of this batch, which lies in `buffer` behind the frame at `position`,
+    /// and adds them to `entries`.
+    ///
+    /// Returns `false` and adds nothing if the batch is compressed, belongs to a transaction, or
+    /// has wrong records. A [`RecordsBuilder`](super::RecordsBuilder) handles those.
     #[inline(always)]
-    pub(crate) fn decode(
+    pub(crate) fn decode_in_place(
         &self,
         buffer: &[u8],
         position: usize,
         entries: &mut Vec<Entry>,
-    ) -> Result<()> {
+    ) -> bool {
         if self.count() == 1
             && (self.attributes() == 0 || self.has_only_append_time())
             && let Some(entry) = decode_single(*self, position + FRAME_LEN)
         {
             entries.push(entry);
-            return Ok(());
+            return true;
         }
-        BatchRef::verified(buffer, position).decode_any(buffer, position, entries)
+        BatchRef::verified(buffer, position).decode_several(buffer, position, entries)
     }
 
     /// Whether the time of the append is the only attribute, and the first record has no other time.
@@ -682,54 +793,53 @@ impl<'a> BatchRef<'a> {
             && self.base_timestamp() == self.max_timestamp().as_millis()
     }
 
-    /// Like [`BatchRef::decode`]. It is kept out of the loop over batches of one record, which needs all registers.
+    /// Like [`BatchRef::decode_in_place`]. It is kept out of the loop over batches of one record,
+    /// which needs all registers.
     #[cold]
     #[inline(never)]
-    fn decode_any(&self, buffer: &[u8], position: usize, entries: &mut Vec<Entry>) -> Result<()> {
-        let (attributes, first) = (self.attributes(), entries.len());
-        if attributes & (CONTROL | COMPRESSION) != 0
-            || decode_records(*self, buffer, position + FRAME_LEN, entries).is_none()
-        {
+    fn decode_several(&self, buffer: &[u8], position: usize, entries: &mut Vec<Entry>) -> bool {
+        let start = position + FRAME_LEN;
+        let records = start + BATCH_HEADER_LEN..start + self.bytes.len();
+        self.attributes() & (CONTROL | TRANSACTIONAL | COMPRESSION) == 0
+            && self.decode(buffer, records, entries)
+    }
+
+    /// Decodes this batch's `records`, which lie uncompressed in `buffer`, and adds them to
+    /// `entries`. Returns `false` and adds nothing if a record is wrong.
+    #[inline(always)]
+    pub(super) fn decode(
+        &self,
+        buffer: &[u8],
+        records: Range<usize>,
+        entries: &mut Vec<Entry>,
+    ) -> bool {
+        let first = entries.len();
+        if decode_records(*self, buffer, records, entries).is_none() {
             entries.truncate(first);
-            return if self.is_control() {
-                Ok(())
-            } else {
-                Err(self.refusal())
-            };
+            return false;
         }
-        if attributes & APPEND_TIME != 0 {
+        if self.attributes() & APPEND_TIME != 0 {
             entries[first..]
                 .iter_mut()
                 .for_each(|entry| entry.timestamp = self.max_timestamp());
         }
-        Ok(())
+        true
     }
 
-    /// Why the records cannot be decoded.
     #[cold]
-    fn refusal(self) -> Error {
-        let codec = usize::from(self.attributes() & COMPRESSION);
-        let (kind, problem) = if codec == 0 {
-            (
-                ErrorKind::Corrupt,
-                format!(
-                    "has a good checksum, but not the {} records that it promises",
-                    self.count()
-                ),
-            )
-        } else {
-            let codec = ["gzip", "snappy", "lz4", "zstd"]
-                .get(codec - 1)
-                .unwrap_or(&"an unknown codec");
-            (
-                ErrorKind::Unsupported,
-                format!("is compressed with {codec}, which annals cannot read"),
-            )
-        };
-        Error::new(
-            kind,
-            format!("the batch at offset {} {problem}", self.base_offset()),
+    pub(super) fn wrong_records(&self) -> Error {
+        let count = self.count();
+        error!(
+            Corrupt,
+            "{self} has a good checksum, but not the {count} records that it promises"
         )
+    }
+}
+
+impl std::fmt::Display for BatchRef<'_> {
+    /// Names the batch in an error message.
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "the batch at offset {}", self.base_offset())
     }
 }
 

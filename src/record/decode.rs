@@ -8,6 +8,7 @@
 use super::Header;
 use super::batch::{BATCH_HEADER_LEN, BatchRef, NULL};
 use crate::clock::Timestamp;
+use std::ops::Range;
 
 /// Length, attributes, timestamp, offset, lengths of key and value, count of headers: each has a byte at least.
 const RECORD_LEN_MIN: usize = 7;
@@ -44,26 +45,44 @@ impl Entry {
     }
 }
 
-/// Adds the records of a batch to `entries`. It begins at `start` in `buffer`, and is not compressed. `None`: a record is wrong.
+/// Adds the `records` of a batch to `entries`. They lie uncompressed in `buffer`. `None`: a record
+/// is wrong.
 #[inline(always)]
 pub(super) fn decode_records(
     batch: BatchRef<'_>,
     buffer: &[u8],
-    start: usize,
+    records: Range<usize>,
     entries: &mut Vec<Entry>,
 ) -> Option<()> {
-    let (at, base_offset) = ((start + BATCH_HEADER_LEN) as u32, batch.base_offset());
-    let mut decoder = Decoder {
-        buffer,
-        at,
-        base_offset,
-        base_timestamp: batch.base_timestamp(),
-        next_offset: base_offset,
+    if batch.count() > records.len() / RECORD_LEN_MIN {
+        return None;
+    }
+    let mut decoder = Decoder::new(batch, buffer, records.start);
+    decoder.add_to(entries, batch.count())?;
+    decoder.is_at_end(batch, records.end).then_some(())
+}
+
+/// What a topic's rules need to know about the records of a batch.
+pub(super) struct RecordsSummary {
+    pub(super) max_timestamp: Timestamp,
+    /// A record has no key.
+    pub(super) lacks_keys: bool,
+}
+
+/// Checks the uncompressed `records` of a batch like [`decode_records`], without taking memory for
+/// each of them. `None`: a record is wrong.
+pub(super) fn summarize_records(batch: BatchRef<'_>, records: &[u8]) -> Option<RecordsSummary> {
+    let mut decoder = Decoder::new(batch, records, 0);
+    let mut summary = RecordsSummary {
+        max_timestamp: Timestamp::from_millis(i64::MIN),
+        lacks_keys: false,
     };
-    let count = Some(batch.count()).filter(|count| *count <= batch.bytes.len() / RECORD_LEN_MIN)?;
-    decoder.add_to(entries, count)?;
-    (decoder.at as usize == start + batch.bytes.len() && decoder.next_offset <= batch.next_offset())
-        .then_some(())
+    for _ in 0..batch.count() {
+        let entry = decoder.next_short().or_else(|| decoder.next())?;
+        summary.max_timestamp = summary.max_timestamp.max(entry.timestamp);
+        summary.lacks_keys |= entry.key.of(records).is_none();
+    }
+    decoder.is_at_end(batch, records.len()).then_some(summary)
 }
 
 /// Decodes the only record of a batch that begins at `start` in its buffer. `None`: it is long, has no value, has another offset or
@@ -109,7 +128,25 @@ struct Decoder<'a> {
     next_offset: u64,
 }
 
-impl Decoder<'_> {
+impl<'a> Decoder<'a> {
+    /// A decoder at the first record of `batch`, which begins at `start` in `buffer`.
+    #[inline(always)]
+    fn new(batch: BatchRef<'_>, buffer: &'a [u8], start: usize) -> Self {
+        Self {
+            buffer,
+            at: start as u32,
+            base_offset: batch.base_offset(),
+            base_timestamp: batch.base_timestamp(),
+            next_offset: batch.base_offset(),
+        }
+    }
+
+    /// Whether the last record has ended at `end`, and has an offset of `batch`.
+    #[inline(always)]
+    fn is_at_end(&self, batch: BatchRef<'_>, end: usize) -> bool {
+        self.at as usize == end && self.next_offset <= batch.next_offset()
+    }
+
     /// Adds `count` records to `entries`. `None`: one of them is wrong.
     #[inline(always)]
     fn add_to(&mut self, entries: &mut Vec<Entry>, count: usize) -> Option<()> {

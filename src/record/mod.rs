@@ -2,6 +2,7 @@
 
 mod batch;
 mod buf;
+mod compression;
 mod decode;
 #[cfg(any(test, fuzzing))]
 #[cfg_attr(
@@ -10,21 +11,30 @@ mod decode;
 )]
 pub(crate) mod naive;
 mod owned;
+mod sealed;
 #[cfg(test)]
 mod tests;
+mod transaction;
 
 pub use crate::clock::Timestamp;
 pub use batch::Batch;
 #[cfg(feature = "cluster")]
 pub(crate) use batch::place;
+#[allow(unused_imports, reason = "the log will use them")]
 pub(crate) use batch::{
-    BATCH_HEADER_LEN, BatchMark, BatchRef, Chain, FRAME_ALIGN, FRAME_LEN, empty_batch,
+    BATCH_HEADER_LEN, BatchMark, BatchProducer, BatchRef, Chain, FRAME_ALIGN, FRAME_LEN,
+    empty_batch,
 };
 pub(crate) use buf::dead_letter;
 pub use buf::{AsRecord, RecordBuf};
+pub use compression::Compression;
 pub(crate) use decode::Entry;
 pub(crate) use owned::record_accessors;
 pub use owned::{OwnedRecord, OwnedRecordIter};
+pub(crate) use sealed::{BatchRules, SealedBatch};
+pub use transaction::Isolation;
+#[allow(unused_imports, reason = "the log will use them")]
+pub(crate) use transaction::{AbortedTransaction, Marker, Outcome};
 
 use crate::Result;
 use decode::{headers, headers_end};
@@ -261,24 +271,65 @@ struct Batches {
     entries: Vec<Entry>,
 }
 
+/// Collects the records of several batches in a buffer of their own.
+///
+/// Unlike [`BatchRef::decode_in_place`], this handles every kind of batch, at the cost of a copy.
+#[derive(Default)]
+pub(crate) struct RecordsBuilder {
+    buffer: Vec<u8>,
+    entries: Vec<Entry>,
+}
+
+impl RecordsBuilder {
+    /// Adds the records of a verified batch. A marker has none. After an error, nothing was added.
+    ///
+    /// # Errors
+    /// - `Unsupported` if the batch is compressed, and annals was built without the codec.
+    /// - `TooLarge` if it is too large when it is decompressed.
+    /// - `Corrupt` if it does not consist of good records.
+    pub(crate) fn push(&mut self, batch: BatchRef<'_>) -> Result<()> {
+        if batch.is_control() {
+            return Ok(());
+        }
+        let start = self.buffer.len();
+        let mut result = batch.copy_records(&mut self.buffer);
+        let records = start..self.buffer.len();
+        if result.is_ok() && !batch.decode(&self.buffer, records, &mut self.entries) {
+            result = Err(batch.wrong_records());
+        }
+        result.inspect_err(|_| self.buffer.truncate(start))
+    }
+
+    /// The bytes of the records so far. The caller has to stop long before they reach 4 GiB.
+    pub(crate) fn bytes_len(&self) -> usize {
+        self.buffer.len()
+    }
+
+    /// Those of the records that have these `offsets`.
+    pub(crate) fn finish(self, partition: &TopicPartition, offsets: Range<u64>) -> Records {
+        Records::new(partition, &Arc::new(self.buffer), self.entries, offsets)
+    }
+}
+
 impl Records {
     /// The records of the batch whose frame begins at `position`. The batch was verified.
     ///
     /// # Errors
-    /// As [`BatchRef::decode`].
+    /// As [`RecordsBuilder::push`].
     pub(crate) fn decode(
         partition: &TopicPartition,
         buffer: &Arc<Vec<u8>>,
         position: usize,
     ) -> Result<Self> {
-        let (batch, mut entries) = (BatchRef::verified(buffer, position), Vec::new());
-        batch.decode(buffer, position, &mut entries)?;
-        Ok(Self::new(
-            partition,
-            buffer,
-            entries,
-            batch.base_offset()..batch.next_offset(),
-        ))
+        let batch = BatchRef::verified(buffer, position);
+        let offsets = batch.base_offset()..batch.next_offset();
+        let mut entries = Vec::new();
+        if batch.decode_in_place(buffer, position, &mut entries) {
+            return Ok(Self::new(partition, buffer, entries, offsets));
+        }
+        let mut builder = RecordsBuilder::default();
+        builder.push(batch)?;
+        Ok(builder.finish(partition, offsets))
     }
 
     /// Those of the `entries` that have these `offsets`. They were decoded from `buffer`.

@@ -1,7 +1,8 @@
 //! A second decoder, as simple as possible. Tests and a fuzzer compare it with the real one.
 
 use super::batch::{ATTRIBUTES, BatchRef, CRC, FRAME_LEN, LENGTH, MAGIC, checksum, put};
-use super::{Records, TopicPartition};
+use super::compression::RECORDS_LEN_MAX;
+use super::{Compression, Records, RecordsBuilder, TopicPartition};
 use crate::ErrorKind;
 use std::sync::Arc;
 
@@ -45,15 +46,17 @@ pub(super) fn real(batch: &[u8]) -> Result<Vec<Plain>, ErrorKind> {
 
 /// The records with these `offsets` in a batch that was verified.
 pub(super) fn read(batch: &[u8], offsets: std::ops::Range<u64>) -> crate::Result<Records> {
-    let (buffer, mut entries) = (Arc::new([&[0; FRAME_LEN], batch].concat()), Vec::new());
+    let buffer = Arc::new([&[0; FRAME_LEN], batch].concat());
     let batch = BatchRef::verified(&buffer, 0);
-    batch.decode(&buffer, 0, &mut entries)?;
-    Ok(Records::new(
-        &TopicPartition::from(("topic", 7)),
-        &buffer,
-        entries,
-        offsets.start..offsets.end.min(batch.next_offset()),
-    ))
+    let partition = TopicPartition::from(("topic", 7));
+    let offsets = offsets.start..offsets.end.min(batch.next_offset());
+    let mut entries = Vec::new();
+    if batch.decode_in_place(&buffer, 0, &mut entries) {
+        return Ok(Records::new(&partition, &buffer, entries, offsets));
+    }
+    let mut builder = RecordsBuilder::default();
+    builder.push(batch)?;
+    Ok(builder.finish(&partition, offsets))
 }
 
 pub(super) fn plain(records: &Records) -> Vec<Plain> {
@@ -135,9 +138,15 @@ fn naive(batch: &[u8]) -> Result<Vec<Plain>, ErrorKind> {
     if attributes & 1 << 5 != 0 {
         return Ok(Vec::new());
     }
-    if attributes & 7 != 0 {
-        return Err(ErrorKind::Unsupported);
-    }
+    let compression = Compression::ALL.get(attributes as usize & 7);
+    let codec = compression.ok_or(ErrorKind::Corrupt)?.codec();
+    let decompress = codec.map_err(|error| error.kind())?.decompress;
+    let mut bytes = Vec::new();
+    decompress(input.0, &mut bytes, RECORDS_LEN_MAX).map_err(|error| match error.kind() {
+        std::io::ErrorKind::FileTooLarge => ErrorKind::TooLarge,
+        _ => ErrorKind::Corrupt,
+    })?;
+    let mut input = Input(&bytes);
     let mut records = Vec::new();
     for _ in 0..count as u32 {
         let record = record(&mut input).ok_or(ErrorKind::Corrupt)?;

@@ -1,3 +1,6 @@
+mod compression;
+mod sealed;
+
 use super::batch::*;
 use super::naive::{Plain, compare, read, real, seal};
 use super::*;
@@ -11,7 +14,7 @@ use proptest::test_runner::FileFailurePersistence;
 /// The time of the append for the batches of these tests.
 const NOW: i64 = 1_400_000_000_000;
 
-const GOLDEN: [(&str, &[u8]); 5] = [
+const GOLDEN: [(&str, &[u8]); 9] = [
     (
         "plain",
         include_bytes!("../../tests/golden/batch-plain.bin"),
@@ -26,6 +29,16 @@ const GOLDEN: [(&str, &[u8]); 5] = [
         include_bytes!("../../tests/golden/batch-producer.bin"),
     ),
     ("gzip", include_bytes!("../../tests/golden/batch-gzip.bin")),
+    (
+        "snappy",
+        include_bytes!("../../tests/golden/batch-snappy.bin"),
+    ),
+    (
+        "snappy-raw",
+        include_bytes!("../../tests/golden/batch-snappy-raw.bin"),
+    ),
+    ("lz4", include_bytes!("../../tests/golden/batch-lz4.bin")),
+    ("zstd", include_bytes!("../../tests/golden/batch-zstd.bin")),
 ];
 
 fn golden(name: &str) -> &'static [u8] {
@@ -110,12 +123,6 @@ fn batches_of_kafka_python_are_read() {
         real(golden("append-time")).unwrap(),
         appended.collect::<Vec<_>>()
     );
-    let error = read(golden("gzip"), 0..9).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unsupported);
-    assert_eq!(
-        error.to_string(),
-        "the batch at offset 0 is compressed with gzip, which annals cannot read"
-    );
 }
 
 #[test]
@@ -127,7 +134,15 @@ fn producers_and_transactions_are_known() {
             batch.is_transactional(),
             batch.is_control()
         ),
-        (Some((4711, 3, i32::MAX)), true, false)
+        (
+            Some(BatchProducer {
+                id: 4711,
+                epoch: 3,
+                base_sequence: i32::MAX
+            }),
+            true,
+            false
+        )
     );
     let batch = BatchRef::verify(golden("plain")).unwrap();
     assert_eq!(
@@ -145,7 +160,7 @@ fn producers_and_transactions_are_known() {
     assert_eq!(
         (records.len(), records.next_offset()),
         (0, Some(1)),
-        "marks of transactions are no records"
+        "markers are no records"
     );
 }
 
@@ -527,7 +542,7 @@ fn the_page_is_right() {
     for (bits, text) in [
         (APPEND_TIME, "all records have"),
         (TRANSACTIONAL, "the records belong"),
-        (CONTROL, "the records are marks"),
+        (CONTROL, "the batch is a control"),
     ] {
         assert!(page.contains(&format!("\n| {} | {text}", bits.ilog2())));
     }
@@ -565,9 +580,9 @@ fn records_are_split_where_they_should_be() {
         }
         let (start, mut entries) = (random.u64(100..end), Vec::new());
         let decode = |position| {
-            BatchRef::verified(&buffer, position).decode(&buffer, position, &mut entries)
+            BatchRef::verified(&buffer, position).decode_in_place(&buffer, position, &mut entries)
         };
-        positions.into_iter().try_for_each(decode).unwrap();
+        assert!(positions.into_iter().all(decode));
         let mut rest = Records::new(
             &TopicPartition::default(),
             &Arc::new(buffer),

@@ -3,7 +3,8 @@
 use super::{Damage, READ_LEN, Segment, align, u32_at, u64_at};
 use crate::Result;
 use crate::record::{
-    BATCH_HEADER_LEN, BatchRef, Chain, Entry, FRAME_ALIGN, FRAME_LEN, Records, TopicPartition,
+    BATCH_HEADER_LEN, BatchRef, Chain, Entry, FRAME_ALIGN, FRAME_LEN, Records, RecordsBuilder,
+    TopicPartition,
 };
 use std::ops::Range;
 use std::sync::Arc;
@@ -165,12 +166,14 @@ impl Frames {
     /// Reads records with these `offsets`: those of the first batch that has some, and of all
     /// others that the same read has brought.
     ///
-    /// Returns `None` if the segment has no good batch for them here.
+    /// Returns `None` if the segment has no good batch for them here. `is_aborted` is asked about
+    /// each batch of a transaction, and the records of an aborted one are left out.
     pub(crate) fn records(
         &mut self,
         segment: &Segment,
         offsets: Range<u64>,
         id: &TopicPartition,
+        is_aborted: &dyn Fn(BatchRef<'_>) -> bool,
     ) -> Result<Option<Records>> {
         let end = segment.end();
         self.wanted_end = (offsets.end < segment.next_offset())
@@ -183,7 +186,7 @@ impl Frames {
                 || self.batch().base_offset() > offsets.start
             {
                 self.position = position;
-                return self.records_behind_damage(segment, offsets, id);
+                return self.records_behind_damage(segment, offsets, id, is_aborted);
             }
             if self.batch().next_offset() > offsets.start {
                 break;
@@ -194,8 +197,14 @@ impl Frames {
             self.batch_position(),
             self.batch().next_offset(),
         );
-        self.batch()
-            .decode(&self.buffer, self.current, &mut entries)?;
+        if !self
+            .batch()
+            .decode_in_place(&self.buffer, self.current, &mut entries)
+        {
+            return self
+                .copy_records(segment, offsets, id, is_aborted)
+                .map(Some);
+        }
         let mut next_offset = offsets.end;
         if first_end > offsets.end {
             // A later call may want the rest of the batch.
@@ -207,7 +216,12 @@ impl Frames {
                 // One of the batches is damaged, and the chain has overwritten their frames. So the
                 // file is read again, this time for the first half of the batches.
                 *self = Self::new(first);
-                return self.records(segment, offsets.start..first_end.midpoint(next_offset), id);
+                return self.records(
+                    segment,
+                    offsets.start..first_end.midpoint(next_offset),
+                    id,
+                    is_aborted,
+                );
             }
         }
         self.count_before = entries.len();
@@ -217,6 +231,47 @@ impl Frames {
             entries,
             offsets.start..next_offset,
         )))
+    }
+
+    /// Like [`Frames::records`], if the current batch cannot be decoded where it lies.
+    ///
+    /// This stops before a later batch that has an error. So the caller gets the good batches
+    /// first, and the next read finds the error.
+    #[cold]
+    fn copy_records(
+        &mut self,
+        segment: &Segment,
+        offsets: Range<u64>,
+        id: &TopicPartition,
+        is_aborted: &dyn Fn(BatchRef<'_>) -> bool,
+    ) -> Result<Records> {
+        let mut builder = RecordsBuilder::default();
+        let add = |builder: &mut RecordsBuilder, batch: BatchRef<'_>| {
+            if batch.is_transactional() && is_aborted(batch) {
+                return Ok(());
+            }
+            builder.push(batch)
+        };
+        add(&mut builder, self.batch())?;
+        let mut next_offset = self.batch().next_offset();
+        let end = segment.end();
+        let stop = end.min(self.position.saturating_add(READ_LEN as u32));
+        while next_offset < offsets.end && self.position < stop && builder.bytes_len() < READ_LEN {
+            let position = self.position;
+            let is_added = matches!(self.next(segment, end), Ok(Some(_)))
+                && self.batch().base_offset() == next_offset
+                && add(&mut builder, self.batch()).is_ok();
+            if !is_added {
+                self.position = position;
+                break;
+            }
+            next_offset = self.batch().next_offset();
+        }
+        if next_offset > offsets.end {
+            // A later call may want the rest of the batch.
+            self.position = self.batch_position();
+        }
+        Ok(builder.finish(id, offsets.start..next_offset.min(offsets.end)))
     }
 
     /// Decodes the batches that follow on the current one in the buffer, up to the offset `until`.
@@ -247,7 +302,7 @@ impl Frames {
             && batch.base_offset() == next_offset
             && let batch_end = batch.next_offset()
             && batch_end <= until
-            && batch.decode(buffer, at, entries).is_ok()
+            && batch.decode_in_place(buffer, at, entries)
         {
             chain.add(buffer, at..at + frame.framed_len());
             (at, next_offset) = (align((at + frame.framed_len()) as u32) as usize, batch_end);
@@ -264,6 +319,7 @@ impl Frames {
         segment: &Segment,
         offsets: Range<u64>,
         id: &TopicPartition,
+        is_aborted: &dyn Fn(BatchRef<'_>) -> bool,
     ) -> Result<Option<Records>> {
         let position = self.position;
         let is_passed = self.find(segment, segment.end())?.is_some()
@@ -274,7 +330,7 @@ impl Frames {
             position
         };
         if is_passed {
-            self.records(segment, offsets, id)
+            self.records(segment, offsets, id, is_aborted)
         } else {
             Ok(None)
         }
@@ -368,7 +424,12 @@ mod tests {
         for offset in 0..1990 {
             let mut frames = Frames::new(segment.position_of(offset)?);
             let records = frames
-                .records(&segment, offset..offset + 10, &TopicPartition::default())?
+                .records(
+                    &segment,
+                    offset..offset + 10,
+                    &TopicPartition::default(),
+                    &|_| false,
+                )?
                 .expect("they are good");
             assert!(
                 records

@@ -1,11 +1,12 @@
 """Writes the files `batch-*.bin`: record batches as kafka-python encodes them. `src/record/tests.rs` says what is in them.
 
-    pip install kafka-python==3.0.12 && python batches.py
+    pip install kafka-python==3.0.12 python-snappy lz4 zstandard && python batches.py
 """
 
 import struct
 from pathlib import Path
 
+from kafka.codec import snappy_encode
 from kafka.record.default_records import DefaultRecordBatchBuilder
 from kafka.record.util import calc_crc32c
 
@@ -36,6 +37,15 @@ def with_append_time(batch, timestamp):
     return batch
 
 
+def with_raw_snappy(batch):
+    """librdkafka writes one block, without the framing of the Java client."""
+    batch[61:] = snappy_encode(bytes(batch[61:]), xerial_compatible=False)
+    batch[8:12] = struct.pack(">i", len(batch) - 12)
+    batch[22] |= 2
+    batch[17:21] = struct.pack(">I", calc_crc32c(bytes(batch[21:])))
+    return batch
+
+
 BATCHES = {
     "plain": batch(RECORDS),
     # As compaction leaves it.
@@ -43,6 +53,10 @@ BATCHES = {
     "append-time": with_append_time(batch(RECORDS), 1_400_000_000_000),
     "producer": batch(RECORDS[:1], transactional=True, producer=(4711, 3, 2_147_483_647)),
     "gzip": batch(RECORDS, compression=1),
+    "snappy": batch(RECORDS, compression=2),
+    "snappy-raw": with_raw_snappy(batch(RECORDS)),
+    "lz4": batch(RECORDS, compression=3),
+    "zstd": batch(RECORDS, compression=4),
 }
 
 for name, data in BATCHES.items():

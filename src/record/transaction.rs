@@ -1,0 +1,58 @@
+//! What batches say about transactions, and what readers need to know about them.
+
+#![allow(dead_code, reason = "the log will use it")]
+
+use super::batch::BatchRef;
+use std::ops::Range;
+
+/// Whether a reader sees the records of transactions that are not committed.
+///
+/// This makes no difference for a log to which no producer writes in transactions.
+///
+#[doc = example!()]
+/// assert_eq!(Isolation::default(), Isolation::ReadCommitted);
+#[doc = example!(end)]
+#[doc(alias = "isolation.level")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum Isolation {
+    /// The reader skips aborted records, and waits at the first record of an open transaction.
+    #[default]
+    ReadCommitted,
+    /// The reader returns all records as soon as they are stored, also aborted ones.
+    ReadUncommitted,
+}
+
+/// How a transaction has ended. The numbers are those in the key of a marker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) enum Outcome {
+    Aborted = 0,
+    Committed = 1,
+}
+
+/// The content of a control batch, which ends a transaction in one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Marker {
+    pub(crate) producer_id: i64,
+    pub(crate) producer_epoch: i16,
+    /// Counts the transactions of the producer id. It is below 2^31, because it is stored in the
+    /// field that Kafka calls the coordinator epoch.
+    pub(crate) transaction: u32,
+    pub(crate) outcome: Outcome,
+}
+
+/// The part of a partition in which one producer's transactional batches are aborted.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) struct AbortedTransaction {
+    pub(crate) producer_id: i64,
+    /// From the first record of the transaction up to its marker.
+    pub(crate) offsets: Range<u64>,
+}
+
+impl AbortedTransaction {
+    /// Whether `batch` has records of this transaction.
+    pub(crate) fn has(&self, batch: BatchRef<'_>) -> bool {
+        batch.is_transactional()
+            && batch.producer().map(|producer| producer.id) == Some(self.producer_id)
+            && self.offsets.contains(&batch.base_offset())
+    }
+}
