@@ -101,8 +101,7 @@ macro_rules! given {
         # orders.partition(0)?.append([Record::new(\"42\").key(\"alice\").headers(&headers)]).wait()?;\n\
         # let records = orders.partition(0)?.read(0).next().unwrap()?;\n\
         # let record = records.first().unwrap();\n\
-        // `record` is the first one in \"orders\": key \"alice\", value \"42\", header \"type\" =
-        // \"paid\".\n"
+        // `record` has the key \"alice\", the value \"42\" and the header \"type\" = \"paid\".\n"
     )};
     (table) => { concat!(given!(broker), "\
         # let prices = broker.create_topic(\"prices\", TopicOptions::new())?;\n\
@@ -114,8 +113,7 @@ macro_rules! given {
         #     *count += 1;\n\
         #     output.send(\"counts\", Record::new(&count.to_string()));\n\
         # }\n\
-        // The function `count` adds 1 to the state of the key, and sends the sum to the topic
-        // \"counts\".\n"
+        // The function `count` adds 1 to the key's state, and sends the sum to \"counts\".\n"
     };
     (process) => { concat!(given!(orders), given!(count), "\
         # let counts = broker.create_topic(\"counts\", TopicOptions::new())?;\n"

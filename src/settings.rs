@@ -140,8 +140,7 @@ impl TopicOptions {
         /// retention says. If the age of the retention is shorter, a new file begins at that age.
         ///
         #[doc = setter_example!()]
-        /// // Records have to be gone after 30 days: 29 days of retention, and one day for the
-        /// // file.
+        /// // To erase records within 30 days: 29 days of retention, and one for the file.
         /// let day = Duration::from_secs(86_400);
         /// let options = TopicOptions::new()
         ///     .retention(Retention::Age(29 * day))

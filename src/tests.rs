@@ -18,7 +18,7 @@ use std::time::Duration;
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// From now on, this thread lets the other one run before some operations of the disk. When one
-/// thread ends, the other one goes on alone.
+/// thread ends, the other one continues alone.
 fn take_turns(give: Sender<()>, take: Receiver<()>, mut random: Rng) {
     let turn_len = 1 << random.u32(..8);
     BEFORE_OPERATION.set(Some(Box::new(move || {

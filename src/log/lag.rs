@@ -45,7 +45,7 @@ impl LagTracker {
         }
     }
 
-    /// Records that all records deleted before `time` have been erased.
+    /// Remembers that all records deleted before `time` have been erased.
     pub(super) fn note_erasure(&mut self, time: u32) {
         self.erased_at = Some(time);
     }

@@ -640,7 +640,7 @@ pub(super) struct Place {
 pub(super) struct Inputs(pub(super) Vec<Input>);
 
 impl Inputs {
-    /// Records the end offsets of the inputs. The outlook for the next turn has to be taken
+    /// Remembers the end offsets of the inputs. The outlook for the next turn has to be taken
     /// afterwards.
     pub(super) fn note_ends(&mut self) {
         for input in &mut self.0 {
@@ -726,7 +726,7 @@ impl Inputs {
         })
     }
 
-    /// Records that the function has failed for the first record of a sequence.
+    /// Remembers that the function has failed for the first record of a sequence.
     pub(super) fn stop_at(&mut self, place: Place) {
         let input = &mut self.0[place.input];
         input.stopped_at = Some(input.sequences[place.sequence].position());

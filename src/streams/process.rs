@@ -402,8 +402,7 @@ impl<'f, S: State> Process<'f, S> {
     ///
     /// # Errors
     /// Most errors stop one partition. It is tried again later, and the next poll continues with
-    /// the other partitions. As long as a partition is stopped, a poll returns its error instead of
-    /// 0.
+    /// the other partitions. While a partition is stopped, a poll returns its error instead of 0.
     ///
     /// - The error of the function, with topic, partition, offset and key. It is `InvalidRecord`
     ///   unless the function has returned an [`Error`]. See [`on_error`](Self::on_error).

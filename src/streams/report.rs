@@ -105,7 +105,7 @@ impl Report {
         }
     }
 
-    /// Records for which process records are held back, and warns once if that lasts.
+    /// Remembers which process the held-back records wait for, and warns once if that lasts.
     ///
     /// Returns when the warning is due.
     pub(super) fn hold_back(

@@ -232,7 +232,7 @@ impl<S: State> Task<S> {
         missing.log.wait_durable(&sent, None).map(drop)
     }
 
-    /// Records the end offsets of the inputs. See [`Inputs::note_ends`].
+    /// Remembers the end offsets of the inputs. See [`Inputs::note_ends`].
     pub(super) fn note_ends(&mut self) {
         self.inputs.note_ends();
     }
@@ -334,7 +334,7 @@ impl<S: State> Task<S> {
         Ok(result)
     }
 
-    /// Records in the next checkpoint that the function has failed for the next record.
+    /// Marks in the next checkpoint that the function has failed for the next record.
     pub(super) fn note_stop(&mut self, functions: &Functions<'_, S>) -> Result<()> {
         let turn = Turn::new(&self.settings, functions, None);
         loop {
@@ -552,8 +552,8 @@ impl<S: State> Task<S> {
                 return Ok(false);
             }
             if !sent.is_empty() {
-                // Record that the results are sent. If a power cut loses this record,
-                // `send_missing` searches the output partitions for them.
+                // Mark the results as sent. If a power cut loses this mark, `send_missing` searches
+                // the output partitions for them.
                 let sent = Checkpoint {
                     first_unsent: None,
                     ..self.changelog.last().clone()

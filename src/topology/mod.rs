@@ -266,13 +266,13 @@ impl Topology {
         self.changes.increment();
     }
 
-    /// Records that a task has failed.
+    /// Marks a task as failed.
     pub(crate) fn note_stopped(&self, name: &str, partition: u32) {
         self.with_entry(name, |entry| _ = entry.stopped.insert(partition));
         self.changes.increment();
     }
 
-    /// Records that a task is making progress.
+    /// Marks a task as making progress again.
     pub(crate) fn note_running(&self, name: &str, partition: u32) {
         self.with_entry(name, |entry| _ = entry.stopped.remove(&partition));
     }
