@@ -200,6 +200,22 @@ pub trait File: fmt::Debug + Send + Sync {
     /// # Errors
     /// `Io` or `NoSpace` if the disk fails or is full, `NotFound` if the file was deleted.
     fn sync(&self) -> Result<()>;
+
+    /// Starts to write changed bytes to the disk, without waiting for them.
+    ///
+    /// This is only a hint. It lets the disk work on several files before the first of them is
+    /// synced. A failure is left for the next [`sync`](File::sync) to report.
+    fn start_sync(&self) {}
+
+    /// Fails if the file can no longer be found where it was opened.
+    ///
+    /// [`sync`](File::sync) makes the same check.
+    ///
+    /// # Errors
+    /// `NotFound` if the file was deleted, or if its directory was moved.
+    fn ensure_linked(&self) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// The right to write to a directory, from [`Directory::lock`].

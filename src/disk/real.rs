@@ -688,6 +688,22 @@ impl File for RealFile {
 
     fn sync(&self) -> Result<()> {
         self.file.sync_data().map_err(|error| self.failed(error))?;
+        self.ensure_linked()
+    }
+
+    #[cfg(target_os = "linux")]
+    fn start_sync(&self) {
+        use std::ffi::{c_int, c_uint};
+        // rustix lacks this call. It takes only numbers, so no argument can make it unsafe.
+        unsafe extern "C" {
+            safe fn sync_file_range(file: c_int, from: i64, len: i64, flags: c_uint) -> c_int;
+        }
+        // The flags that wait would also consume an error, which the next sync has to report.
+        const SYNC_FILE_RANGE_WRITE: c_uint = 2;
+        sync_file_range(self.file.as_raw_fd(), 0, 0, SYNC_FILE_RANGE_WRITE);
+    }
+
+    fn ensure_linked(&self) -> Result<()> {
         if self.name_count().map_err(|error| self.failed(error))? == 0 {
             return Err(self.failed(io::Error::new(
                 io::ErrorKind::NotFound,
