@@ -15,7 +15,7 @@ use std::ops::Range;
 #[doc(alias = "isolation.level")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Isolation {
-    /// The reader skips aborted records, and waits at the first record of an open transaction.
+    /// The reader skips aborted records, and waits at the start of an open transaction.
     #[default]
     ReadCommitted,
     /// The reader returns all records as soon as they are stored, also aborted ones.
