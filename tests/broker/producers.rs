@@ -2,6 +2,7 @@
 
 use super::*;
 
+// SEMANTICS 25
 #[test]
 fn records_go_where_their_partitioner_says() {
     let (broker, topic) = topic(10);
@@ -59,6 +60,7 @@ fn records_go_where_their_partitioner_says() {
     assert!(used.len() > 30 && used.last() > Some(&50));
 }
 
+// SEMANTICS 24
 #[test]
 fn records_keep_their_order() {
     for linger in [Duration::ZERO, SECOND] {
@@ -167,6 +169,7 @@ fn a_record_behind_lingering_ones_is_checked_like_the_first() {
     assert_eq!(kind(producer.send(&topic, good)), ErrorKind::NotFound);
 }
 
+// SEMANTICS 26, 28
 #[test]
 fn no_record_overtakes_one_that_failed() {
     let disk = SimDisk::new(1);

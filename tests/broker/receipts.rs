@@ -2,6 +2,7 @@
 
 use super::*;
 
+// SEMANTICS 11
 #[test]
 fn a_receipt_never_calls_a_truncated_record_durable() {
     let (broker, topic) = topic(1);
@@ -82,6 +83,7 @@ fn a_flush_begins_without_waiting_for_the_disk() -> Result<()> {
     Ok(())
 }
 
+// SEMANTICS 24
 #[test]
 fn a_flush_after_a_failed_one_syncs_what_is_left() {
     let disk = SimDisk::new(1);
@@ -197,6 +199,7 @@ fn a_flush_returns_its_error_to_all_that_ask() {
     (0..2).for_each(|_| assert_eq!(kind(flush.wait_timeout(Duration::ZERO)), ErrorKind::Closed));
 }
 
+// SEMANTICS 28
 #[test]
 fn an_earlier_flush_does_not_hide_an_error_from_a_later_one() -> Result<()> {
     let disk = SimDisk::new(1);

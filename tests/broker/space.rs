@@ -29,6 +29,7 @@ fn topics_with_one_old_file_give_space_to_others() {
     }
 }
 
+// SEMANTICS 23
 #[test]
 fn all_topics_share_the_space() {
     let disk = SimDisk::new(1);

@@ -2,6 +2,7 @@
 
 use super::*;
 
+// SEMANTICS 36
 #[test]
 fn offsets_expire_when_the_group_was_empty_for_long_enough() {
     let world = World::new();

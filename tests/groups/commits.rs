@@ -2,6 +2,7 @@
 
 use super::*;
 
+// SEMANTICS 30, 33
 #[test]
 fn automatic_commits_follow_the_polls() {
     let world = World::new();
@@ -48,6 +49,7 @@ fn automatic_commits_follow_the_polls() {
 }
 
 // A commit never outlives its records.
+// SEMANTICS 30: a commit never outlives its records.
 #[test]
 fn a_commit_waits_for_its_records() {
     for waits in [false, true] {

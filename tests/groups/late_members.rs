@@ -2,6 +2,7 @@
 
 use super::*;
 
+// SEMANTICS 30, 31, 34
 #[test]
 fn a_late_member_loses_what_others_want_and_keeps_the_rest() {
     let world = World::new();
@@ -41,6 +42,7 @@ fn a_late_member_loses_what_others_want_and_keeps_the_rest() {
     assert_eq!((partitions(&late).len(), partitions(&other).len()), (1, 1));
 }
 
+// SEMANTICS 33, 34
 #[test]
 fn an_automatic_commit_that_came_too_late_is_an_error_of_the_next_poll() {
     let world = World::new();

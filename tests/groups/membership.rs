@@ -3,6 +3,7 @@
 use super::*;
 
 // Only what moves is revoked, and more members than partitions leave some idle.
+// SEMANTICS 29, 35: only what moves is revoked, and more members than partitions leave some idle.
 #[test]
 fn a_member_that_comes_gets_its_share_after_the_others_gave_it_up() {
     let world = World::new();
@@ -44,6 +45,7 @@ fn a_member_that_comes_gets_its_share_after_the_others_gave_it_up() {
     );
 }
 
+// SEMANTICS 39
 #[test]
 fn whoever_is_dropped_has_left_and_a_static_member_may_return() {
     let world = World::new();

@@ -2,6 +2,7 @@
 
 use super::*;
 
+// SEMANTICS 4, 32
 #[test]
 fn a_member_begins_where_the_group_has_committed() {
     let world = World::new();
@@ -165,6 +166,7 @@ fn a_reset_to_the_end_is_committed_at_once() {
     assert_eq!(world.committed("t", 0), Some(10));
 }
 
+// SEMANTICS 33
 #[test]
 fn a_reset_commits_nothing_that_is_still_to_do() {
     let world = World::new();

@@ -2,6 +2,7 @@
 
 use super::*;
 
+// SEMANTICS 38
 #[test]
 fn new_topics_and_partitions_are_read_from_their_beginning() {
     let world = World::new();

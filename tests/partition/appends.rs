@@ -121,6 +121,7 @@ fn the_next_file_of_a_fast_log_is_prepared_and_is_no_damage() {
     assert_eq!(read(&open(&disk.after_power_cut()), 0).len(), 12);
 }
 
+// SEMANTICS 8
 #[test]
 fn a_batch_is_stored_as_a_whole_and_records_have_consecutive_offsets() {
     let disk = &SimDisk::new(1);
@@ -149,6 +150,7 @@ fn a_batch_is_stored_as_a_whole_and_records_have_consecutive_offsets() {
 }
 
 // A position in a file has 32 bits
+// SEMANTICS 19: a position in a file has 32 bits
 #[test]
 fn a_wrong_batch_is_refused_and_nothing_is_stored() {
     let disk = &SimDisk::new(1);

@@ -81,6 +81,7 @@ const FIRST: &str = "00000000000000000000.log";
 
 const MIDDLE: &str = "00000000000000000126.log";
 
+// SEMANTICS 1, 2, 3
 #[test]
 fn repair_copies_all_good_records() {
     let remove = |names: &'static [&str]| {

@@ -30,6 +30,7 @@ fn truncated_records_are_gone_for_readers_receipts_and_later_starts() {
     }
 }
 
+// SEMANTICS 5, 6
 #[test]
 fn deleted_records_stay_deleted_and_offsets_go_on() {
     let disk = &SimDisk::new(1);
@@ -108,6 +109,7 @@ fn a_kill_before_the_first_sync_brings_no_deleted_record_back() {
 }
 
 /// Recovery is killed before it has synced a removal. New batches then end exactly where removed ones begin, and the power fails again.
+// SEMANTICS 22
 #[test]
 fn records_that_a_killed_recovery_has_removed_stay_away() -> Result<()> {
     // The end of a file is removed, or a whole file as well.

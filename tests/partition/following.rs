@@ -74,6 +74,7 @@ fn after_a_power_cut_other_processes_read_all_complete_files() -> Result<()> {
     Ok(())
 }
 
+// SEMANTICS 9
 #[test]
 fn another_process_does_not_take_a_removed_file_for_the_next_one_of_its_name() -> Result<()> {
     let path = TempDir::new();

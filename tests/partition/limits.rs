@@ -41,6 +41,7 @@ fn an_idle_partition_closes_its_file() {
     }
 }
 
+// SEMANTICS 23
 #[test]
 fn disk_bytes_max_deletes_old_records_or_refuses_new_ones() {
     let disk = &SimDisk::new(1);

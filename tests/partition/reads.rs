@@ -59,6 +59,7 @@ fn a_reader_can_wait_for_records() {
     assert_kind(ErrorKind::Closed, ended_by(&|| log.close().unwrap()));
 }
 
+// SEMANTICS 12
 #[test]
 fn a_lookup_by_time_finds_what_a_search_through_all_records_finds() {
     let disk = &SimDisk::new(1);

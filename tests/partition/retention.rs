@@ -2,6 +2,7 @@
 
 use super::*;
 
+// SEMANTICS 13, 18
 #[test]
 fn retention_deletes_the_oldest_files_by_age_or_by_size() {
     let disk = &SimDisk::new(1);
@@ -240,6 +241,7 @@ fn damage_does_not_stop_the_retention() {
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// The clock of a device can be wrong at each start, and is set at any time. Records may only be deleted when they are really old.
+// SEMANTICS 14, 15
 #[test]
 fn a_wrong_clock_does_not_make_records_old() {
     const RETENTION: Duration = DAY.saturating_mul(8);
