@@ -22,7 +22,7 @@ use std::time::Duration;
 /// The count of data shards. All brokers have to agree on it.
 pub(crate) const SHARD_COUNT: u32 = 3;
 
-/// The shard that a partition belongs to.
+/// The shard that a partition belongs to. This rule is a part of the format.
 pub(crate) fn shard_of(topic_id: u128, partition: u32) -> u32 {
     1 + (topic_id as u32).wrapping_add(partition) % SHARD_COUNT
 }

@@ -10,7 +10,7 @@ use crate::cluster::rpc::REQUEST_TIMEOUT;
 use crate::cluster::shard::Shard;
 use crate::cluster::shards::Shards;
 use crate::cluster::transport::Lane;
-use crate::cluster::types::{ClusterId, LIVENESS_TIMEOUT, Types};
+use crate::cluster::types::{ClusterId, LIVENESS_TIMEOUT, Types, ensure_level};
 use crate::disk::Directory;
 use crate::error::unless;
 use crate::replication::CATALOG;
@@ -69,7 +69,8 @@ impl Bootstrap {
         }
         let path = self.context.directory.path().display();
         let message = format!(
-            "{path} is from an old copy: this is start {starts} of the broker, and the others know of start {known}. Begin with an empty directory"
+            "{path} is from an old copy: this is start {starts} of the broker, and the others know \
+             of start {known}. Begin with an empty directory"
         );
         Err(Error::new(ErrorKind::Conflict, message))
     }
@@ -96,11 +97,12 @@ impl Bootstrap {
         let (catalog, mut refused_since) = (self.shards.catalog(), None);
         while !catalog.is_member() {
             let greetings = self.call_peers(|| Request::Greet).await;
-            let greetings = greetings
+            let greetings: BTreeMap<_, Option<Greeting>> = greetings
                 .into_iter()
-                .map(|(address, greeting)| (address, greeting.ok()));
+                .map(|(address, greeting)| (address, greeting.ok()))
+                .collect();
             let broker = self.context.options.member.number;
-            match next_step(&self.greeting().await, &greetings.collect()) {
+            match next_step(&self.greeting().await, &greetings) {
                 Step::Found => {
                     if self.context.rpc.cluster().is_none() {
                         let cluster =
@@ -114,6 +116,9 @@ impl Bootstrap {
                     let _ = catalog.raft.initialize(members).await;
                 }
                 Step::Join(address, cluster) => {
+                    if let Some(greeting) = &greetings[&address] {
+                        ensure_level(greeting.cluster_level, self.context.options.member.level)?;
+                    }
                     if self.context.rpc.cluster().is_none() {
                         self.adopt_cluster(cluster).await?;
                         tracing::info!(broker, %cluster, address, "joining a cluster");
@@ -170,6 +175,7 @@ impl Bootstrap {
             cluster: self.context.rpc.cluster().filter(|_| is_member),
             cluster_name: self.context.options.cluster_name.clone(),
             has_topics,
+            cluster_level: self.context.metadata.placement().level,
         }
     }
 
@@ -253,7 +259,8 @@ fn next_step(own: &Greeting, others: &BTreeMap<String, Option<Greeting>>) -> Ste
         }
         if own.has_topics {
             let message = format!(
-                "this broker has topics, but the cluster with {address} exists already: begin with an empty directory"
+                "this broker has topics, but the cluster with {address} exists already: begin \
+                 with an empty directory"
             );
             return Step::Refuse(message);
         }
@@ -279,7 +286,8 @@ fn next_step(own: &Greeting, others: &BTreeMap<String, Option<Greeting>>) -> Ste
         [only] => Some(only),
         _ => {
             let message = format!(
-                "the brokers {with_topics:?} have topics, and they cannot be put together: leave them to one broker"
+                "the brokers {with_topics:?} have topics, and a new cluster can take over those of \
+                 only one: give the others empty directories"
             );
             return Step::Refuse(message);
         }
@@ -307,6 +315,7 @@ mod tests {
             cluster: is_member.then_some(ClusterId(7)),
             cluster_name: None,
             has_topics,
+            cluster_level: is_member.into(),
         }
     }
 

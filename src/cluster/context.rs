@@ -24,7 +24,7 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// How often a leader enforces retention and checks whether another replica should lead.
 pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How large the journal of a shard may get.
+/// How large the journal of a shard may get, and how a snapshot takes its place.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct JournalSizes {
     /// A checkpoint is written after this many appended bytes. A restart replays the later entries.
@@ -32,6 +32,8 @@ pub(crate) struct JournalSizes {
     /// This many bytes are kept for replicas that were away briefly. A replica that is further
     /// behind gets a snapshot and copies the records.
     pub(crate) kept_bytes: u64,
+    /// A snapshot is sent in chunks of this size.
+    pub(crate) snapshot_chunk_bytes: usize,
 }
 
 impl Default for JournalSizes {
@@ -39,6 +41,7 @@ impl Default for JournalSizes {
         Self {
             checkpoint_bytes: 64 << 20,
             kept_bytes: 64 << 20,
+            snapshot_chunk_bytes: 1 << 20,
         }
     }
 }

@@ -65,6 +65,7 @@ impl Controller {
         let mut description = ClusterDescription {
             id: self.context.rpc.cluster().map_or(0, |cluster| cluster.0),
             name: self.context.options.cluster_name.clone(),
+            level: self.context.metadata.placement().level,
             brokers,
             shards: Vec::new(),
         };
@@ -181,9 +182,9 @@ impl Controller {
             bail!(NotFound, "there is no shard {shard}");
         };
         let invalid = if !seen.contains(&source) {
-            format!("broker {source} has no copy of shard {shard}")
+            format!("broker {source} has no replica of shard {shard}")
         } else if seen.contains(&target) {
-            format!("broker {target} has a copy of shard {shard} already")
+            format!("broker {target} has a replica of shard {shard} already")
         } else if !self.shards.brokers().contains(&target) {
             format!("the cluster has no broker {target}")
         } else {
@@ -252,7 +253,7 @@ impl Controller {
             {
                 bail!(
                     Unavailable,
-                    "the copies of shard {} are not complete, and may need this broker",
+                    "the replicas of shard {} are not complete, and may need this broker",
                     shard.number
                 );
             }
@@ -353,7 +354,7 @@ impl Controller {
                 .get_node(&shard.id)
                 .is_some_and(|known| known != own)
             {
-                // The address of this broker has changed since its last start.
+                // The address or the level of this broker has changed since its last start.
                 shard.note_joining(shard.id, own.clone());
             }
             // If the next leader removes this replica, the change never returns, so it needs a

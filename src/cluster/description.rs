@@ -17,6 +17,11 @@ pub struct ClusterDescription {
     pub id: u128,
     /// The [name](super::Cluster::name) of the cluster, if it has one.
     pub name: Option<String>,
+    /// The version of the commands and rules that the brokers use, from 1.
+    ///
+    /// It rises when all brokers support a higher one. From then on, earlier versions of annals are
+    /// refused.
+    pub level: u32,
     /// All brokers, by their numbers.
     pub brokers: Vec<BrokerDescription>,
     /// The partitions are spread over these shards.

@@ -5,7 +5,7 @@ use serde_bytes::ByteBuf;
 
 use crate::cluster::codec::mirror;
 use crate::cluster::command::Proposal;
-use crate::cluster::state::State;
+
 use crate::cluster::types::{BrokerInfo, ClusterId, LogId, Types, Vote};
 use crate::partition::BatchSummary;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
@@ -65,11 +65,38 @@ pub(crate) enum RaftRequest {
     Vote(#[serde(with = "mirror")] VoteRequest<Types>),
     /// A replica asks whether it would get a vote. The response is openraft's.
     PreVote(#[serde(with = "mirror")] VoteRequest<Types>),
-    /// A snapshot, because the leader has purged the entries that the receiver needs. The response
-    /// is the receiver's vote, or `None` while it is still copying records.
-    Install(#[serde(with = "mirror")] Vote, Box<State>),
+    /// A part of a snapshot, because the leader has purged the entries that the receiver needs. The
+    /// response is an [`InstallResponse`].
+    Install(SnapshotChunk),
     /// The leader hands over to another replica. The response says whether that was accepted.
     Transfer(#[serde(with = "mirror")] TransferLeaderRequest<Types>),
+}
+
+/// A part of the encoded state of a shard.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SnapshotChunk {
+    /// The vote of the leader.
+    #[serde(with = "mirror")]
+    pub(crate) vote: Vote,
+    /// The length and the checksum of the whole snapshot. They tell snapshots apart.
+    pub(crate) len: u64,
+    pub(crate) crc: u32,
+    /// Where `bytes` belongs in the snapshot.
+    pub(crate) position: u64,
+    #[serde(with = "serde_bytes")]
+    pub(crate) bytes: Vec<u8>,
+}
+
+/// The response to a [`SnapshotChunk`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum InstallResponse {
+    /// The receiver needs the bytes from this position on.
+    Next(u64),
+    /// The receiver has the whole snapshot, and is copying the records that it lists. The leader
+    /// asks again with an empty chunk.
+    Copying,
+    /// The vote of the receiver. Unless it is higher than the leader's, the snapshot is installed.
+    Done(#[serde(with = "mirror")] Vote),
 }
 
 /// What a broker tells about itself to a broker that is looking for a cluster.
@@ -82,6 +109,8 @@ pub(crate) struct Greeting {
     pub(crate) cluster_name: Option<String>,
     /// Whether the broker has topics from a time when it worked alone.
     pub(crate) has_topics: bool,
+    /// The level of the cluster that the broker is a member of, or 0.
+    pub(crate) cluster_level: u32,
 }
 
 /// Consecutive batches of a partition, for a replica that is catching up.

@@ -30,11 +30,13 @@ pub(crate) struct Metadata {
     is_closed: AtomicBool,
 }
 
-/// Which brokers should have replicas of the data shards.
+/// Which brokers should have replicas of the data shards, and what all brokers support.
 #[derive(Clone, Default)]
 pub(crate) struct Placement {
     /// The node that has founded the cluster. It also initializes each data shard.
     pub(crate) founder: u64,
+    /// The level of the cluster. It is 0 until this broker has applied its first entry.
+    pub(crate) level: u32,
     /// By shard: the numbers of the brokers that should have a replica.
     pub(crate) brokers: BTreeMap<u32, BTreeSet<u32>>,
 }
@@ -81,6 +83,7 @@ impl Metadata {
     pub(crate) fn publish_placement(&self, state: &State) {
         *self.placement.lock() = Placement {
             founder: state.catalog.founder,
+            level: state.catalog.level,
             brokers: state.catalog.placement.clone(),
         };
     }

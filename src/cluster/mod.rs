@@ -15,7 +15,7 @@
 //     shard         one Raft group
 //     catch_up      copies records to a replica that is far behind
 //     context       identity, options and services of this node
-//     raft/         what openraft needs: state machine, log store, network, hard state
+//     raft/         what openraft needs: state machine, log store, network, snapshots, files
 //     proposals     the commands of this broker, until they are applied
 //     metadata      what the data shards need to know of the catalog
 //     rpc           requests and responses over a transport
@@ -65,7 +65,7 @@ use crate::cluster::node::Node;
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::transport::tcp::Tcp;
-use crate::cluster::types::BrokerInfo;
+use crate::cluster::types::{BrokerInfo, LEVEL};
 use crate::replication::{Command, Done, Replication, shard_for, shard_of};
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
@@ -119,6 +119,7 @@ impl Cluster {
         let member = BrokerInfo {
             number,
             address: address.into(),
+            level: LEVEL,
         };
         let options = NodeOptions {
             member,
@@ -254,8 +255,8 @@ impl Cluster {
     /// # Errors
     /// - `NotFound`: there is no broker with this number.
     /// - `InvalidInput`: it is the only one with a vote.
-    /// - `Unavailable`: no majority of the brokers has answered, or the replicas of a shard are not
-    ///   complete yet. The broker may be removed later.
+    /// - `Unavailable`: no majority of the brokers has responded, or the replicas of a shard are
+    ///   not complete yet. The broker may be removed later.
     pub fn remove(&self, number: u32) -> Result<()> {
         let node = node(&self.node)?;
         until_removed(|| {
@@ -282,7 +283,7 @@ impl Cluster {
     /// - `NotFound`: there is no such shard.
     /// - `InvalidInput`: the first broker has no replica, or the second one has one already or does
     ///   not exist.
-    /// - `Unavailable`, `OutcomeUnknown`: no majority of the brokers has answered.
+    /// - `Unavailable`, `OutcomeUnknown`: no majority of the brokers has responded.
     pub fn move_copy(&self, shard: u32, from: u32, to: u32) -> Result<()> {
         let node = node(&self.node)?;
         self.run(async move { node.controller.move_copy(shard, from, to).await })
@@ -327,6 +328,7 @@ impl BrokerOptions {
     /// - `InvalidInput`: the `Cluster` was used before, or `disk_bytes_max` is set.
     /// - `Conflict`: the peers or the name belong to another cluster than the directory, the
     ///   directory is an old copy, or another broker has this number.
+    /// - `Unsupported`: the [level](ClusterDescription::level) of the cluster needs a later version.
     /// - `Diverged`: the directory has other records or topics than the cluster.
     /// - the error of [`Transport::start`], for example if the address is in use.
     #[must_use]
@@ -389,7 +391,8 @@ impl Replication for Handle {
                 {
                     result = Err(error!(
                         OutcomeUnknown,
-                        "the other brokers have not taken all records and commits within {CLOSE_TIMEOUT:?}"
+                        "the other brokers have not acknowledged all records and commits within \
+                         {CLOSE_TIMEOUT:?}"
                     ));
                 }
             }
@@ -456,7 +459,7 @@ impl Peers for Cluster {
                 let mut message = if node.shards.has_replica(CATALOG) {
                     format!("not all records were copied within {time:?}: {next}")
                 } else {
-                    format!("no majority of the brokers was there within {time:?}")
+                    format!("no majority of the brokers has responded within {time:?}")
                 };
                 message.extend(cluster.options.peers.iter().filter_map(|peer| {
                     Some(format!("; {peer}: {}", node.context.rpc.trouble(peer)?))
@@ -586,7 +589,7 @@ impl Remote {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `Unavailable` if the broker does not answer or is in no cluster yet. `Conflict` if a broker
+    /// `Unavailable` if the broker does not respond or is in no cluster yet. `Conflict` if a broker
     /// of another cluster has taken over the address since the first call.
     pub fn describe(&self) -> Result<ClusterDescription> {
         self.call(&Request::Describe)

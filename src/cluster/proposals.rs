@@ -123,7 +123,7 @@ impl ProposalQueue {
         if len > COMMAND_BYTES_MAX {
             bail!(
                 TooLarge,
-                "a change has {len} bytes: the limit is {COMMAND_BYTES_MAX}"
+                "a command has {len} bytes: the limit is {COMMAND_BYTES_MAX}"
             );
         }
         let mut queue = self.queue.lock();
@@ -154,7 +154,7 @@ impl ProposalQueue {
         }
         Err(error!(
             BufferFull,
-            "no majority of the brokers has taken the records for {timeout:?}: see `block_max`"
+            "no majority of the brokers has acknowledged records for {timeout:?}: see `block_max`"
         ))
     }
 
@@ -269,7 +269,7 @@ impl ProposalQueue {
             timeout,
             error!(
                 Unavailable,
-                "no majority of the brokers has answered for {timeout:?}"
+                "no majority of the brokers has responded for {timeout:?}"
             ),
         );
     }
@@ -306,10 +306,7 @@ impl ProposalQueue {
         let unchanged = Error::new(reason.kind(), format!("{reason}: nothing was changed"));
         queue.failing = Some(unchanged.clone());
         drop(queue);
-        let unknown = error!(
-            OutcomeUnknown,
-            "{reason}: the change may be carried out, or it may not"
-        );
+        let unknown = error!(OutcomeUnknown, "{reason}: the change may still be applied");
         let sent = sent
             .into_iter()
             .flat_map(|sent| sent.done)

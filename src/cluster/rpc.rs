@@ -26,11 +26,12 @@ use std::time::Duration;
 
 /// The most queued requests. Further ones are dropped, as if the network had lost them.
 const REQUESTS_MAX: usize = 10_000;
-/// The first byte of each frame. It changes whenever the meaning of a message changes.
-const VERSION: u8 = 6;
+/// The first byte of each frame. Brokers with different versions refuse each other. A change that
+/// earlier brokers can live with raises [`LEVEL`](super::types::LEVEL) instead.
+const VERSION: u8 = 7;
 
-/// The header of each frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The header of each frame. It changes only with [`VERSION`], so it is encoded without names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) kind: Kind,
     pub(super) number: u64,
@@ -51,7 +52,7 @@ impl Header {
     pub(super) fn to_frame(self, body: &[u8]) -> Vec<u8> {
         let mut frame = Vec::with_capacity(64 + body.len());
         frame.push(VERSION);
-        encode(&self, &mut frame);
+        encode(&(self.kind, self.number, self.cluster), &mut frame);
         frame.extend_from_slice(body);
         frame
     }
@@ -65,7 +66,15 @@ impl Header {
                 "the frame has protocol version {version}, and this version of annals has {VERSION}"
             );
         }
-        Ok((decode(&mut rest)?, rest))
+        let (kind, number, cluster) = decode(&mut rest)?;
+        Ok((
+            Self {
+                kind,
+                number,
+                cluster,
+            },
+            rest,
+        ))
     }
 }
 
@@ -268,7 +277,7 @@ impl Rpc {
                     .map_or_else(String::new, |trouble| format!(": {trouble}"));
                 Err(error!(
                     Unavailable,
-                    "{to} has not answered within {timeout:?}{trouble}"
+                    "{to} has not responded within {timeout:?}{trouble}"
                 ))
             }
         }

@@ -6,10 +6,11 @@ use crate::cluster::catch_up::CatchUp;
 use crate::cluster::codec::{Mirrored, Wire};
 use crate::cluster::command::{Proposal, Sender};
 use crate::cluster::context::Context;
-use crate::cluster::message::RaftRequest;
-use crate::cluster::raft::hard_state::HardStateFile;
+use crate::cluster::message::{InstallResponse, RaftRequest, SnapshotChunk};
+use crate::cluster::raft::hard_state::{Checkpoint, CheckpointFile, HardStateFile};
 use crate::cluster::raft::log_store::Journal;
 use crate::cluster::raft::network::{Addresses, Network};
+use crate::cluster::raft::snapshot::IncomingSnapshot;
 use crate::cluster::raft::state_machine::StateMachine;
 use crate::cluster::raft::{Raft, config, fatal};
 use crate::cluster::rpc::{Incoming, REQUEST_TIMEOUT};
@@ -66,14 +67,15 @@ pub(crate) struct Shard {
     /// The addresses of the other replicas.
     addresses: Addresses,
     pub(super) catch_up: Arc<CatchUp>,
-    checkpoint: Mutex<Checkpoint>,
+    incoming_snapshot: IncomingSnapshot,
+    checkpoint: Mutex<LastCheckpoint>,
     /// The size of the leader's requests that wait for the journal.
     appending_bytes: AtomicUsize,
 }
 
 /// When the last checkpoint was written.
 #[derive(Default)]
-struct Checkpoint {
+struct LastCheckpoint {
     /// The bytes that had been appended to the journal. `None`: this process has written no
     /// checkpoint.
     appended_bytes: Option<u64>,
@@ -97,11 +99,15 @@ impl Shard {
         );
         let (proposals, metadata) = (context.proposals(number).clone(), context.metadata.clone());
         let cluster = context.rpc.cluster();
+        let level = context.options.member.level;
         let open = move || {
             let directory = parent.create_directory(&number.to_string())?;
             parent.sync()?;
             let hard_state = Arc::new(HardStateFile::open(directory.clone())?);
-            if hard_state.get().node == 0 {
+            let checkpoint = CheckpointFile::open(directory.clone())?;
+            // A new replica writes its checkpoint first. So a crash may have left one that has no
+            // entries.
+            if hard_state.get().node == 0 && checkpoint.get().applied.is_none() {
                 // Records from before the cluster was founded are in the partitions, and in no
                 // entry.
                 let state = initial_state()?;
@@ -110,11 +116,25 @@ impl Shard {
                 } else {
                     state.to_bytes()
                 };
+                checkpoint.update(|checkpoint| {
+                    *checkpoint = Checkpoint {
+                        node: id,
+                        state: Arc::new(bytes.into()),
+                        ..Checkpoint::default()
+                    }
+                })?;
                 hard_state.update(|hard_state| {
                     hard_state.node = id;
                     hard_state.cluster = cluster;
-                    hard_state.state = Arc::new(bytes.into());
                 })?;
+            }
+            if checkpoint.get().node != hard_state.get().node {
+                bail!(
+                    Corrupt,
+                    "{}: the file `state` or `checkpoint` is missing, or is from another replica: \
+                     replace this broker by one with an empty directory",
+                    directory.path().display()
+                );
             }
             // The catalog defines which cluster this broker belongs to, so it is checked by the id
             // of the node instead.
@@ -161,9 +181,10 @@ impl Shard {
                 number,
                 broker.downgrade(),
                 journal.clone(),
-                hard_state.clone(),
+                Arc::new(checkpoint),
                 proposals,
                 metadata,
+                level,
             )?;
             Ok::<_, Error>((hard_state, journal, machine))
         };
@@ -175,6 +196,7 @@ impl Shard {
         let network = Network {
             rpc: context.rpc.clone(),
             shard: number,
+            chunk_bytes: sizes.snapshot_chunk_bytes,
             addresses: addresses.clone(),
             acknowledged: Arc::default(),
         };
@@ -198,6 +220,7 @@ impl Shard {
             joining: Mutex::default(),
             addresses,
             catch_up: Arc::new(catch_up),
+            incoming_snapshot: IncomingSnapshot::default(),
             checkpoint: Mutex::default(),
             appending_bytes: AtomicUsize::new(0),
         }))
@@ -206,7 +229,9 @@ impl Shard {
     /// Fails if this replica has stopped, for example because a write has failed.
     pub(crate) fn ensure_running(&self) -> Result<()> {
         match self.machine.failure() {
-            Some(error) if error.kind() == ErrorKind::Diverged => Err(error.clone()),
+            Some(error) if matches!(error.kind(), ErrorKind::Diverged | ErrorKind::Unsupported) => {
+                Err(error.clone())
+            }
             Some(error) => Err(fatal(error)),
             None => self.metrics().running_state.map_err(fatal),
         }
@@ -435,6 +460,7 @@ impl Shard {
 impl Shard {
     /// Writes checkpoints, and purges the entries that are no longer needed.
     pub(crate) async fn maintain_journal(&self) -> Result<()> {
+        self.incoming_snapshot.clear_if_abandoned();
         let (metrics, sizes) = (self.metrics(), self.context.options.sizes);
         let (bytes, last) = (
             self.journal.appended_bytes(),
@@ -657,20 +683,9 @@ impl Shard {
                 Lane::Control,
                 raft.pre_vote(request).await.ok().map(Mirrored),
             ),
-            RaftRequest::Install(vote, state) => {
-                let entries = state.applied.into_iter().collect();
-                if !self.can_follow(vote, entries, None).await {
-                    return;
-                }
-                rpc.respond(
-                    incoming,
-                    Lane::Control,
-                    self.clone()
-                        .install(&incoming.from, vote, *state)
-                        .await
-                        .ok()
-                        .map(Mirrored),
-                );
+            RaftRequest::Install(chunk) => {
+                let response = self.clone().receive_snapshot(&incoming.from, chunk).await;
+                rpc.respond(incoming, Lane::Control, response.ok());
             }
             RaftRequest::Transfer(request) => {
                 let response = raft.handle_transfer_leader(request).await.ok();
@@ -729,6 +744,39 @@ impl Shard {
         false
     }
 
+    /// Adds a chunk to the leader's snapshot, and goes on to install that when it is complete.
+    async fn receive_snapshot(
+        self: Arc<Self>,
+        leader: &str,
+        chunk: SnapshotChunk,
+    ) -> Result<InstallResponse> {
+        let vote = chunk.vote;
+        let own = self.raft.metrics().borrow_watched().vote;
+        if vote < own {
+            // The chunks of a deposed leader must not displace those of the present one.
+            return Ok(InstallResponse::Done(own));
+        }
+        let bytes = match self.incoming_snapshot.add(chunk) {
+            Ok(bytes) => bytes,
+            Err(position) => return Ok(InstallResponse::Next(position)),
+        };
+        if self.catch_up.is_running() {
+            return Ok(InstallResponse::Copying);
+        }
+        let state = on_disk(move || State::from_bytes(&bytes)).await?;
+        if !self
+            .can_follow(vote, state.applied.into_iter().collect(), None)
+            .await
+        {
+            bail!(Closed, "the replica has stopped");
+        }
+        let Some(vote) = self.clone().install(leader, vote, state).await? else {
+            return Ok(InstallResponse::Copying);
+        };
+        self.incoming_snapshot.clear();
+        Ok(InstallResponse::Done(vote))
+    }
+
     /// Installs the leader's snapshot, after copying the records that this broker lacks. Returns
     /// `None` while they are being copied.
     async fn install(
@@ -764,7 +812,7 @@ impl Shard {
             let leader = leader.to_owned();
             Types::spawn(async move {
                 // A failure of the local disk stops the replica. After other errors, the leader
-                // sends the snapshot again, and copying resumes.
+                // asks again, and copying resumes.
                 use ErrorKind::{Diverged, Io, NoSpace, Poisoned};
                 match self.catch_up.copy_missing(&leader, state).await {
                     Err(error) if matches!(error.kind(), Io | NoSpace | Poisoned | Diverged) => {
@@ -848,7 +896,7 @@ mod tests {
                     node,
                     BrokerInfo {
                         number: if node == 9 { 1 } else { node as u32 },
-                        address: String::new(),
+                        ..BrokerInfo::default()
                     },
                 )
             })

@@ -20,6 +20,26 @@ use std::time::Duration;
 /// A broker counts as alive if it has responded within this time.
 pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The highest level of a cluster that this version of annals supports.
+///
+/// All replicas have to apply an entry in the same way. So a version that adds a command, a field
+/// of a command or a rule raises this number, and uses the addition only when the cluster has
+/// reached that level. The level of a cluster rises when all its brokers support a higher one, and
+/// never falls.
+pub(crate) const LEVEL: u32 = 1;
+
+/// Fails if a broker that supports the level `own` must stay out of a cluster at level `cluster`.
+pub(crate) fn ensure_level(cluster: u32, own: u32) -> Result<()> {
+    if own < cluster {
+        bail!(
+            Unsupported,
+            "the cluster is at level {cluster}, and this version of annals supports only level \
+             {own}: open the broker with a later version"
+        );
+    }
+    Ok(())
+}
+
 /// The random id that a cluster gets when it is founded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ClusterId(pub(crate) u128);
@@ -37,6 +57,8 @@ pub(crate) struct BrokerInfo {
     pub(crate) number: u32,
     /// The address at which the transport reaches the broker.
     pub(crate) address: String,
+    /// The highest level that the broker supports: the [`LEVEL`] of its version of annals.
+    pub(crate) level: u32,
 }
 
 #[cfg(not(test))]
@@ -60,17 +82,10 @@ pub(crate) fn entry_len(entry: &Entry) -> usize {
 }
 
 /// Runs work that may block on the disk, without blocking the thread of the runtime.
+#[cfg(not(test))]
 pub(crate) async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    #[cfg(not(test))]
-    {
-        let done = tokio::task::spawn_blocking(work).await;
-        done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
-    }
-    #[cfg(test)]
-    {
-        crate::cluster::tests::runtime::nap(300).await;
-        work()
-    }
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 /// The term and the node.
@@ -301,3 +316,10 @@ openraft::declare_raft_types!(
     pub(crate) Types: D = Proposal, R = (), Node = BrokerInfo,
     AsyncRuntime = crate::cluster::tests::runtime::Runtime
 );
+
+/// In the simulation, work on the disk takes a random time.
+#[cfg(test)]
+pub(crate) async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    crate::cluster::tests::runtime::nap(300).await;
+    work()
+}

@@ -265,7 +265,7 @@ fn each_start_spares_the_next_one_old_entries() {
             .unwrap()
             .open_directory("0")
             .unwrap();
-        catalog.open_read_only("state").unwrap().len().unwrap()
+        catalog.open_read_only("checkpoint").unwrap().len().unwrap()
     };
     // The first checkpoint is written soon after the start.
     thread::sleep(Duration::from_secs(1));

@@ -51,6 +51,7 @@ const CLUSTER_MODULES: &[&str] = &[
     "raft/state_machine",
     "raft/log_store",
     "raft/network",
+    "raft/snapshot",
     "raft/hard_state",
     "proposals",
     "metadata",

@@ -1,6 +1,9 @@
-//! The file `state`: Raft's hard state, the last checkpoint, and the identity of the node.
+//! The two files of a replica beside its journal: `state` and `checkpoint`.
 //!
-//! The file is written whole under another name, and then renamed. So after a power cut it is
+//! `state` has Raft's hard state and the identity of the node. It is small, so a vote is stored
+//! quickly however large the checkpoint is, and also while a checkpoint is being written.
+//!
+//! Each file is written whole under another name, and then renamed. So after a power cut it is
 //! either the old one or the new one.
 
 use crate::cluster::codec::{Wire, mirror};
@@ -13,12 +16,18 @@ use serde_bytes::ByteBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-const FILE: &str = "state";
-const NEW_FILE: &str = "state-new";
 const MAGIC: &[u8; 8] = b"annalcls";
-const VERSION: u32 = 6;
+const VERSION: u32 = 7;
 
-/// The content of the file.
+pub(crate) type HardStateFile = AtomicFile<HardState>;
+pub(crate) type CheckpointFile = AtomicFile<Checkpoint>;
+
+/// The content of an [`AtomicFile`]. The default stands for a file that does not exist yet.
+pub(crate) trait Content: Wire + Clone + Default {
+    const FILE_NAME: &str;
+}
+
+/// What a replica must not forget, apart from its entries and its checkpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HardState {
     /// The id of the node or replica. It is never reused, not even by a new directory for the same
@@ -38,63 +47,82 @@ pub(crate) struct HardState {
     pub(crate) purged: Option<LogId>,
     /// The index of an entry minus its offset in the journal.
     pub(crate) shift: u64,
-    /// The encoded state at the last checkpoint, up to which all partitions are synced. Empty
-    /// before the first checkpoint.
+}
+
+impl Content for HardState {
+    const FILE_NAME: &str = "state";
+}
+
+/// The replicated state at an entry up to which all partitions are synced. This is Raft's snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Checkpoint {
+    /// The id of the replica, as in its [`HardState`].
+    pub(crate) node: u64,
+    /// The last entry that `state` includes.
+    #[serde(with = "mirror")]
+    pub(crate) applied: Option<LogId>,
+    /// The encoded state. Empty if the replica has started without topics, and has written no
+    /// checkpoint since.
     pub(crate) state: Arc<ByteBuf>,
     /// Whether `state` is a snapshot of the catalog that the local topics do not match yet.
     pub(crate) is_installing: bool,
 }
 
-/// The file, and a cache of its content.
-pub(crate) struct HardStateFile {
+impl Content for Checkpoint {
+    const FILE_NAME: &str = "checkpoint";
+}
+
+/// A file that is replaced as a whole, and a cache of its content.
+pub(crate) struct AtomicFile<T> {
     directory: Arc<dyn Directory>,
     /// The content on disk. It is locked only briefly, because the thread that sends heartbeats
     /// reads it.
-    hard_state: Mutex<HardState>,
-    /// Held while the file is written. Taken before `hard_state`.
+    content: Mutex<T>,
+    /// Held while the file is written. Taken before `content`.
     writing: Mutex<()>,
 }
 
-impl HardStateFile {
-    /// Reads the file. A new broker has none: then `node` is 0.
+impl<T: Content> AtomicFile<T> {
+    /// Reads the file. If there is none, the content is the default.
     ///
     /// # Errors
     /// `Corrupt` if the file is damaged, `Unsupported` if another version has written it.
     pub(crate) fn open(directory: Arc<dyn Directory>) -> Result<Self> {
-        let hard_state = match directory.open_read_only(FILE) {
-            Err(error) if error.kind() == ErrorKind::NotFound => HardState::default(),
+        let content = match directory.open_read_only(T::FILE_NAME) {
+            Err(error) if error.kind() == ErrorKind::NotFound => T::default(),
             file => {
                 let file = file?;
                 let mut bytes = vec![0; file.len()? as usize];
                 let len = file.read_at(&mut bytes, 0)?;
                 parse(&bytes[..len])
-                    .map_err(|error| error.at(directory.path().join(FILE).display()))?
+                    .map_err(|error| error.at(directory.path().join(T::FILE_NAME).display()))?
             }
         };
         Ok(Self {
             directory,
-            hard_state: Mutex::new(hard_state),
+            content: Mutex::new(content),
             writing: Mutex::new(()),
         })
     }
 
-    pub(crate) fn get(&self) -> HardState {
-        self.hard_state.lock().clone()
+    pub(crate) fn get(&self) -> T {
+        self.content.lock().clone()
     }
 
     /// Changes the content. It is on disk when this returns.
-    pub(crate) fn update(&self, change: impl FnOnce(&mut HardState)) -> Result<()> {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut T)) -> Result<()> {
         let _writing = self.writing.lock();
         let mut new = self.get();
         change(&mut new);
-        let file = wait_for_files(|| self.directory.create(NEW_FILE))?;
+        let new_name = format!("{}-new", T::FILE_NAME);
+        let file = wait_for_files(|| self.directory.create(&new_name))?;
         file.write_at(&to_file(&new), 0)?;
         file.sync()?;
         // Close the file first, because a rename needs a file descriptor too.
         drop(file);
-        wait_for_files(|| self.directory.rename(NEW_FILE, FILE))?;
+        wait_for_files(|| self.directory.rename(&new_name, T::FILE_NAME))?;
         self.directory.sync()?;
-        *self.hard_state.lock() = new;
+        *self.content.lock() = new;
         Ok(())
     }
 }
@@ -114,8 +142,8 @@ fn wait_for_files<T>(act: impl Fn() -> Result<T>) -> Result<T> {
 }
 
 /// Encodes the file: magic, version, the checksum of the body, and the body.
-fn to_file(hard_state: &HardState) -> Vec<u8> {
-    let body = hard_state.to_bytes();
+fn to_file(content: &impl Content) -> Vec<u8> {
+    let body = content.to_bytes();
     let mut bytes = MAGIC.to_vec();
     bytes.extend(VERSION.to_le_bytes());
     bytes.extend(crc32fast::hash(&body).to_le_bytes());
@@ -123,7 +151,7 @@ fn to_file(hard_state: &HardState) -> Vec<u8> {
     bytes
 }
 
-fn parse(bytes: &[u8]) -> Result<HardState> {
+fn parse<T: Content>(bytes: &[u8]) -> Result<T> {
     let damaged = || {
         error!(
             Corrupt,
@@ -144,5 +172,5 @@ fn parse(bytes: &[u8]) -> Result<HardState> {
     if *crc != crc32fast::hash(body).to_le_bytes() {
         return Err(damaged());
     }
-    HardState::from_bytes(body)
+    T::from_bytes(body)
 }

@@ -203,7 +203,8 @@ impl Journal {
         Ok(entries)
     }
 
-    fn cut(&self, last: Option<LogId>) -> Result<()> {
+    /// Removes the entries after `last`, because they conflict with those of the leader.
+    fn truncate(&self, last: Option<LogId>) -> Result<()> {
         let mut recent = self.recent.lock();
         let next = last.map_or(0, |last| last.index + 1);
         recent.entries.retain(|entry| entry.log_id.index < next);
@@ -214,7 +215,8 @@ impl Journal {
             .map(drop)
     }
 
-    fn remove_up_to(&self, last: LogId) -> Result<()> {
+    /// Removes the entries up to `last`, which a checkpoint includes.
+    fn purge_up_to(&self, last: LogId) -> Result<()> {
         {
             let mut recent = self.recent.lock();
             recent
@@ -377,11 +379,11 @@ impl RaftLogStorage<Types> for Journal {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let journal = self.clone();
-        Ok(on_disk(move || journal.cut(last)).await?)
+        Ok(on_disk(move || journal.truncate(last)).await?)
     }
 
     async fn purge(&mut self, last: LogId) -> io::Result<()> {
         let journal = self.clone();
-        Ok(on_disk(move || journal.remove_up_to(last)).await?)
+        Ok(on_disk(move || journal.purge_up_to(last)).await?)
     }
 }

@@ -3,6 +3,7 @@
 pub(super) mod hard_state;
 pub(super) mod log_store;
 pub(super) mod network;
+pub(super) mod snapshot;
 pub(super) mod state_machine;
 
 use crate::cluster::raft::state_machine::StateMachine;

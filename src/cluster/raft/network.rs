@@ -1,11 +1,11 @@
 //! Sends the requests of openraft to the other replicas of a shard.
 
 use crate::cluster::codec::{Mirrored, Wire};
-use crate::cluster::message::{RaftRequest, Request};
+use crate::cluster::message::{InstallResponse, RaftRequest, Request, SnapshotChunk};
 use crate::cluster::rpc::{REQUEST_TIMEOUT, Rpc, timeout_for};
 use crate::cluster::state::{Snapshot, State};
 use crate::cluster::transport::Lane;
-use crate::cluster::types::{BrokerInfo, LogId, Types, Vote, entry_len};
+use crate::cluster::types::{BrokerInfo, LogId, Types, Vote, entry_len, on_disk};
 use crate::{Error, Result};
 use openraft::OptionalSend;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -20,13 +20,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often the leader repeats a snapshot while the follower is still copying records.
+/// How often the leader asks whether a follower is still copying the records of a snapshot.
 const COPY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Creates a [`Connection`] to each other replica of a shard.
 pub(crate) struct Network {
     pub(crate) rpc: Arc<Rpc>,
     pub(crate) shard: u32,
+    /// The most bytes of a snapshot in one request.
+    pub(crate) chunk_bytes: usize,
     pub(crate) addresses: Addresses,
     pub(crate) acknowledged: Acknowledged,
 }
@@ -45,6 +47,7 @@ pub(crate) struct Connection {
     rpc: Arc<Rpc>,
     shard: u32,
     node: u64,
+    chunk_bytes: usize,
     addresses: Addresses,
     acknowledged: Acknowledged,
 }
@@ -58,6 +61,7 @@ impl RaftNetworkFactory<Types> for Network {
             rpc: self.rpc.clone(),
             shard: self.shard,
             node,
+            chunk_bytes: self.chunk_bytes,
             addresses: self.addresses.clone(),
             acknowledged: self.acknowledged.clone(),
         }
@@ -82,6 +86,48 @@ impl Connection {
     fn note_acknowledged(&self, vote: Vote, last: Option<LogId>) {
         let last = last.max(self.acknowledged(vote));
         self.acknowledged.lock().insert(self.node, (vote, last));
+    }
+
+    /// Sends a snapshot in chunks, and returns the vote of the node when it has installed it.
+    ///
+    /// The node names the next chunk. So after a timeout, the next attempt continues the transfer.
+    async fn send_snapshot(&self, vote: Vote, state: State) -> Result<Vote> {
+        // Encoding a large state would hold up the heartbeats.
+        let (crc, bytes) = on_disk(move || {
+            let bytes = state.to_bytes();
+            (crc32fast::hash(&bytes), bytes)
+        })
+        .await;
+        let mut position = 0;
+        loop {
+            let end = bytes.len().min(position + self.chunk_bytes);
+            let request = self.request(RaftRequest::Install(SnapshotChunk {
+                vote,
+                len: bytes.len() as u64,
+                crc,
+                position: position as u64,
+                bytes: bytes[position..end].to_vec(),
+            }));
+            // After the last chunk, the node has to decode and store the whole snapshot.
+            let work = if end == bytes.len() {
+                end
+            } else {
+                end - position
+            };
+            let timeout = timeout_for(work.max(1 << 20));
+            match self
+                .rpc
+                .call(&self.address(), Lane::Copies, &request, timeout)
+                .await?
+            {
+                InstallResponse::Next(next) => position = next.min(bytes.len() as u64) as usize,
+                InstallResponse::Copying => {
+                    position = bytes.len();
+                    Types::sleep(COPY_PAUSE).await;
+                }
+                InstallResponse::Done(vote) => return Ok(vote),
+            }
+        }
     }
 
     fn request(&self, request: RaftRequest) -> Request {
@@ -174,22 +220,11 @@ impl RaftNetworkV2<Types> for Connection {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let request = self.request(RaftRequest::Install(vote, Box::new(snapshot.snapshot)));
-        let timeout = timeout_for(request.to_bytes().len().max(1 << 20));
-        let install = async {
-            loop {
-                let Mirrored::<Option<Vote>>(response) = self
-                    .rpc
-                    .call(&self.address(), Lane::Copies, &request, timeout)
-                    .await?;
-                match response {
-                    Some(vote) => return Ok(SnapshotResponse::new(vote)),
-                    None => Types::sleep(COPY_PAUSE).await,
-                }
-            }
-        };
+        let install = self.send_snapshot(vote, snapshot.snapshot);
         match Types::select2(install, cancel).await {
-            openraft::async_runtime::Select2::First(result) => Ok(result.map_err(unreachable)?),
+            openraft::async_runtime::Select2::First(result) => {
+                Ok(SnapshotResponse::new(result.map_err(unreachable)?))
+            }
             openraft::async_runtime::Select2::Second(closed) => Err(closed.into()),
         }
     }

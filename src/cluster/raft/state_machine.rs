@@ -15,13 +15,13 @@ use crate::cluster::codec::Wire;
 use crate::cluster::command::Proposal;
 use crate::cluster::metadata::Metadata;
 use crate::cluster::proposals::ProposalQueue;
-use crate::cluster::raft::hard_state::HardStateFile;
+use crate::cluster::raft::hard_state::CheckpointFile;
 use crate::cluster::raft::log_store::Journal;
 use crate::cluster::state::catalog::{TopicState, parse_settings};
 use crate::cluster::state::groups::GroupState;
 use crate::cluster::state::shard::PartitionState;
 use crate::cluster::state::{Digest, Session, Snapshot, SnapshotMeta, State};
-use crate::cluster::types::{Entry, LogId, StoredMembers, Types, on_disk};
+use crate::cluster::types::{Entry, LogId, StoredMembers, Types, ensure_level, on_disk};
 use crate::group::{Groups, MemberDescription};
 use crate::partition::Partition;
 use crate::record::{FRAME_LEN, place};
@@ -95,7 +95,9 @@ pub(crate) struct StateMachine {
     failure: Arc<OnceLock<Error>>,
     broker: WeakBroker,
     journal: Journal,
-    hard_state: Arc<HardStateFile>,
+    checkpoint: Arc<CheckpointFile>,
+    /// The highest level that this broker supports.
+    level: u32,
     proposals: Arc<ProposalQueue>,
     metadata: Arc<Metadata>,
 }
@@ -110,21 +112,23 @@ struct Inner {
 
 impl StateMachine {
     /// Opens the state machine at its last checkpoint. `proposals` is this broker's queue for the
-    /// same shard.
+    /// same shard, and `level` is the highest one that this broker supports.
     pub(crate) fn open(
         shard: u32,
         broker: WeakBroker,
         journal: Journal,
-        hard_state: Arc<HardStateFile>,
+        checkpoint: Arc<CheckpointFile>,
         proposals: Arc<ProposalQueue>,
         metadata: Arc<Metadata>,
+        level: u32,
     ) -> Result<Self> {
-        let known = hard_state.get();
+        let known = checkpoint.get();
         let state = if known.state.is_empty() {
             State::default()
         } else {
             State::from_bytes(&known.state)?
         };
+        ensure_level(state.catalog.level, level)?;
         let inner = Arc::new(Mutex::new(Inner {
             state: state.clone(),
             unsynced: BTreeMap::new(),
@@ -137,7 +141,8 @@ impl StateMachine {
             failure: Arc::default(),
             broker,
             journal,
-            hard_state,
+            checkpoint,
+            level,
             proposals,
             metadata,
         };
@@ -185,7 +190,7 @@ impl StateMachine {
         if *is_stopped {
             bail!(
                 Closed,
-                "the copy of shard {} was closed or deleted",
+                "the replica of shard {} was closed or deleted",
                 self.shard
             );
         }
@@ -262,6 +267,9 @@ impl StateMachine {
                         if state.catalog.founder == 0 {
                             state.catalog.founder = members.voter_ids().next().unwrap_or(0);
                         }
+                        state.catalog.raise_level(members);
+                        ensure_level(state.catalog.level, self.level)
+                            .inspect_err(|error| self.fail(error))?;
                         state.forget_removed_nodes();
                         self.metadata.publish_placement(state);
                         self.sync_groups(state, broker.groups_here());
@@ -449,7 +457,7 @@ impl StateMachine {
             if self.failure().is_some() {
                 bail!(
                     Poisoned,
-                    "a change could not be carried out: open the broker again"
+                    "an entry could not be applied: open the broker again"
                 );
             }
             (inner.state.clone(), inner.unsynced.clone())
@@ -482,13 +490,12 @@ impl StateMachine {
         // Otherwise a power cut could leave a journal that ends before the checkpoint.
         self.journal.sync()?;
         let bytes = Arc::new(state.to_bytes().into());
-        self.hard_state.update(|hard_state| {
+        self.checkpoint.update(|checkpoint| {
             // A later checkpoint may have finished first.
-            if State::from_bytes(&hard_state.state).is_ok_and(|other| other.applied > state.applied)
-            {
-                return;
+            if checkpoint.applied <= state.applied {
+                checkpoint.applied = state.applied;
+                checkpoint.state = bytes;
             }
-            hard_state.state = bytes;
         })
     }
 
@@ -497,7 +504,8 @@ impl StateMachine {
         let broker = self.broker.upgrade()?;
         let _writing = self.begin_writing()?;
         let mut inner = self.inner.lock();
-        self.ensure_logs_match(&state)
+        ensure_level(state.catalog.level, self.level)
+            .and_then(|()| self.ensure_logs_match(&state))
             .inspect_err(|error| self.fail(error))?;
         for (key, PartitionState { start, .. }) in &state.shard.logs {
             self.metadata.with_partition(&broker, *key, |log| {
@@ -516,9 +524,10 @@ impl StateMachine {
             // From here on, a restart continues with the snapshot, and needs no topic of the old
             // state.
             self.journal.sync()?;
-            self.hard_state.update(|hard_state| {
-                (hard_state.state, hard_state.is_installing) =
-                    (Arc::new(inner.state.to_bytes().into()), true);
+            self.checkpoint.update(|checkpoint| {
+                checkpoint.applied = inner.state.applied;
+                checkpoint.state = Arc::new(inner.state.to_bytes().into());
+                checkpoint.is_installing = true;
             })?;
             self.metadata
                 .note_change(inner.state.applied.map_or(0, |entry| entry.index));
@@ -556,8 +565,8 @@ impl StateMachine {
             broker.create_copy(&row.name, *id, options)?;
             broker.alter_copy(&row.name, options)?;
         }
-        self.hard_state
-            .update(|hard_state| hard_state.is_installing = false)
+        self.checkpoint
+            .update(|checkpoint| checkpoint.is_installing = false)
     }
 }
 
@@ -811,11 +820,12 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        let bytes = self.hard_state.get().state;
-        if bytes.is_empty() {
+        let checkpoint = self.checkpoint.get();
+        if checkpoint.applied.is_none() {
             return Ok(None);
         }
-        let state = State::from_bytes(&bytes)?;
-        Ok(state.applied.is_some().then(|| snapshot(state)))
+        // Decoding a large state would hold up the heartbeats.
+        let state = on_disk(move || State::from_bytes(&checkpoint.state)).await?;
+        Ok(Some(snapshot(state)))
     }
 }

@@ -29,6 +29,9 @@ pub(crate) struct CatalogState {
     pub(crate) placement: BTreeMap<u32, BTreeSet<u32>>,
     /// The node that has founded the cluster.
     pub(crate) founder: u64,
+    /// The highest level that all brokers have supported at the same time. See
+    /// [`LEVEL`](crate::cluster::types::LEVEL).
+    pub(crate) level: u32,
     /// Nodes that have left the cluster for ever.
     pub(crate) removed: BTreeSet<u64>,
 }
@@ -253,6 +256,12 @@ impl CatalogState {
             .values_mut()
             .for_each(|group| group.set_members(node, Vec::new()));
         self.assign_all();
+    }
+
+    /// Raises the level to the highest one that all `members` support.
+    pub(crate) fn raise_level(&mut self, members: &Members) {
+        let lowest = members.nodes().map(|(_, broker)| broker.level).min();
+        self.level = self.level.max(lowest.unwrap_or(0));
     }
 
     pub(super) fn place(

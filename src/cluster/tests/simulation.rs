@@ -6,7 +6,9 @@
 mod backups;
 mod events;
 mod groups;
+mod levels;
 mod neighbours;
+mod snapshots;
 
 use crate::broker::{Broker, BrokerOptions};
 use crate::clock::{Clock, Timestamp};
@@ -22,7 +24,7 @@ use crate::cluster::state::Session;
 use crate::cluster::tests::history::{Event, violations};
 use crate::cluster::tests::runtime::{Runtime, nap};
 use crate::cluster::transport::{Inbox, Lane, Transport};
-use crate::cluster::types::{BrokerInfo, Types};
+use crate::cluster::types::{BrokerInfo, LEVEL, Types};
 use crate::cluster::{Cluster, Handle, MemoryNetwork, NodeCell};
 use crate::disk::{Fault, Operation, SimDisk};
 use crate::partition::Partition;
@@ -76,6 +78,8 @@ struct NetState {
     cut: BTreeSet<(String, String)>,
     /// By broker: which broker has sent it copied records or a snapshot.
     copies: BTreeMap<String, String>,
+    /// The length of the longest frame with copied records or a part of a snapshot.
+    longest_copy: usize,
     /// Brokers that do not run until then. What others send to them waits, and so does what they
     /// have sent.
     paused: BTreeMap<String, InstantOf<Types>>,
@@ -120,6 +124,7 @@ impl Transport for NetTransport {
             }
             if lane == Lane::Copies {
                 state.copies.insert(to.to_owned(), self.1.clone());
+                state.longest_copy = state.longest_copy.max(frame.len());
             }
             let mut delay = u64::from(lane == Lane::Copies) * state.copy_delay
                 + u64::from(is_yes) * state.yes_delay;
@@ -503,6 +508,7 @@ impl World {
             member: BrokerInfo {
                 number,
                 address: address.clone(),
+                level: LEVEL,
             },
             cluster_name: Some("shop".to_owned()),
             transport: Arc::new(NetTransport(self.net.clone(), address)),
@@ -510,6 +516,7 @@ impl World {
             sizes: JournalSizes {
                 checkpoint_bytes: 8 << 10,
                 kept_bytes: 8 << 10,
+                snapshot_chunk_bytes: 1 << 10,
             },
             unneeded_max: Duration::from_secs(5),
             heartbeat: self.pace.heartbeat,
@@ -883,7 +890,7 @@ fn read_all(servers: &BTreeMap<u32, Server>, history: &mut Vec<Event>) -> u64 {
             assert_eq!(
                 state.to_bytes(),
                 first.to_bytes(),
-                "the tables of shard {shard} on 1 and {number} differ"
+                "the states of shard {shard} on 1 and {number} differ"
             );
         }
         let topics = server.broker.topics().unwrap();
@@ -1052,13 +1059,13 @@ impl World {
             copy.leader_address().unwrap(),
             Request::Propose(shard, proposal),
         );
-        let answer = node
+        let response = node
             .context
             .rpc
             .call(&leader, Lane::Records, &request, Duration::from_secs(1))
             .await;
         sleep(100).await;
-        answer.ok().flatten()
+        response.ok().flatten()
     }
 
     /// The replica that leads a shard, as far as broker 1 knows.
@@ -1761,6 +1768,7 @@ fn a_replica_joins_again_if_it_has_not_heard_of_its_removal() {
             BrokerInfo {
                 number: target,
                 address: target.to_string(),
+                level: LEVEL,
             },
         );
         world
@@ -1832,6 +1840,7 @@ fn a_replaced_broker_joins_no_shard_again() {
             BrokerInfo {
                 number: 3,
                 address: "old".into(),
+                level: LEVEL,
             },
         );
         let before = world.leader(2).metrics().membership_config;
@@ -1850,7 +1859,7 @@ fn a_replaced_broker_joins_no_shard_again() {
 }
 
 #[test]
-fn a_broker_deletes_a_topic_that_a_crash_has_taken_from_its_table() {
+fn a_broker_deletes_a_topic_that_a_crash_has_taken_from_its_state() {
     Runtime::with_seed(1).block_on(async {
         let mut world = World::with_orders().await;
         world.cut_off(3);

@@ -3,11 +3,11 @@
 use crate::broker::{Broker, BrokerOptions};
 use crate::cluster::metadata::Metadata;
 use crate::cluster::proposals::ProposalQueue;
-use crate::cluster::raft::hard_state::HardStateFile;
+use crate::cluster::raft::hard_state::{CheckpointFile, HardStateFile};
 use crate::cluster::raft::log_store::Journal;
 use crate::cluster::raft::state_machine::StateMachine;
 use crate::cluster::tests::runtime::Runtime;
-use crate::cluster::types::Types;
+use crate::cluster::types::{LEVEL, Types};
 use crate::disk::SimDisk;
 use crate::partition::PartitionOptions;
 use crate::receipt::Durability;
@@ -27,9 +27,8 @@ impl StoreBuilder<Types, Journal, StateMachine, Broker> for Builder {
             .seed(1)
             .open_in(disk.root())
             .unwrap();
-        let hard_state = Arc::new(
-            HardStateFile::open(disk.root().create_directory("promises").unwrap()).unwrap(),
-        );
+        let directory = disk.root().create_directory("replica").unwrap();
+        let hard_state = Arc::new(HardStateFile::open(directory.clone()).unwrap());
         let log = PartitionOptions::default()
             .maintenance(Maintenance::Manual)
             .read_level(Durability::Written)
@@ -37,16 +36,17 @@ impl StoreBuilder<Types, Journal, StateMachine, Broker> for Builder {
         let log = log
             .open_in(disk.root().create_directory("journal").unwrap())
             .unwrap();
-        let journal = Journal::open(log, hard_state.clone()).unwrap();
+        let journal = Journal::open(log, hard_state).unwrap();
         let metadata = Arc::new(Metadata::default());
         let proposals = ProposalQueue::new(1, 1, metadata.clone());
         let machine = StateMachine::open(
             CATALOG,
             broker.downgrade(),
             journal.clone(),
-            hard_state,
+            Arc::new(CheckpointFile::open(directory).unwrap()),
             proposals,
             metadata,
+            LEVEL,
         )
         .unwrap();
         Ok((broker, journal, machine))

@@ -4,7 +4,7 @@
 use crate::cluster::codec::{Mirrored, Wire};
 use crate::cluster::command::{Proposal, Sender};
 use crate::cluster::message::{CopiedRecords, RaftRequest, Request};
-use crate::cluster::raft::hard_state::HardState;
+use crate::cluster::raft::hard_state::{Checkpoint, HardState};
 use crate::cluster::rpc::{Header, Kind};
 use crate::cluster::state::State;
 use crate::cluster::types::{BrokerInfo, ClusterId, Entry, LeaderId, LogId, Types, Vote};
@@ -125,6 +125,7 @@ fn values_come_back_as_they_were() {
     let member = BrokerInfo {
         number: 1,
         address: "10.0.0.1:7400".to_owned(),
+        level: 1,
     };
     let members = Membership::new(
         vec![BTreeSet::from([2])],
@@ -188,11 +189,7 @@ fn values_come_back_as_they_were() {
         }),
         batches: vec![(3, vec![4].into())],
     });
-    travel(&Header {
-        kind: Kind::Refusal,
-        number: 1,
-        cluster: Some(ClusterId(2)),
-    });
+
     travel(&State::default());
     let (vote, purged, state) = (Some(vote), Some(log_id(3)), Arc::new(vec![5].into()));
     travel(&HardState {
@@ -203,6 +200,10 @@ fn values_come_back_as_they_were() {
         vote,
         purged,
         shift: 4,
+    });
+    travel(&Checkpoint {
+        node: 1,
+        applied: purged,
         state,
         is_installing: true,
     });
@@ -254,6 +255,21 @@ fn fields_and_error_kinds_of_a_later_version_are_tolerated() {
         .0
         .unwrap_err();
     assert_eq!((error.kind(), &*error.to_string()), (ErrorKind::Io, "no"));
+}
+
+#[test]
+fn the_bytes_of_a_frame_stay_the_same() {
+    let header = Header {
+        kind: Kind::Request,
+        number: 1,
+        cluster: Some(ClusterId(2)),
+    };
+    let frame = b"\x07\x83\x67Request\x01\x02\xa1\x66Leader\x03";
+    assert_eq!(header.to_frame(&Request::Leader(3).to_bytes()), frame);
+    assert_eq!(Header::split(frame).unwrap(), (header, &frame[12..]));
+    assert!((0..12).all(|len| Header::split(&frame[..len]).is_err()));
+    let older = Header::split(&[&[5], &frame[1..]].concat()).unwrap_err();
+    assert_eq!(older.kind(), ErrorKind::Unsupported);
 }
 
 /// An allocation of these lengths would abort the process, and this depth would overflow its stack.

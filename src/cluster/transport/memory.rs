@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// A network in the memory of one process, for tests.
 ///
-/// Clones are the same network.
+/// Clones share the network.
 ///
 /// ```
 /// use annals::cluster::{Cluster, MemoryNetwork};

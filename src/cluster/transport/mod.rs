@@ -88,7 +88,7 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
 
 type Deliver = dyn Fn(&str, Vec<u8>) + Send + Sync;
 
-/// Where a [`Transport`] delivers frames. Clones are the same inbox.
+/// Where a [`Transport`] delivers frames. Clones share the inbox.
 ///
 #[doc = example!(network)]
 /// /// A transport whose broker can reach only itself.

@@ -301,7 +301,7 @@ impl Sender {
             Ok(stream)
         } else {
             Err(io::Error::other(
-                "this is no broker, or it expects an encrypted connection",
+                "the peer is not a broker, or it expects an encrypted connection",
             ))
         }
     }

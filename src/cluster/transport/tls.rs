@@ -14,7 +14,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// The certificates with which brokers encrypt their connections and identify each other.
 ///
-/// Clones are the same.
+/// Clones share the certificates.
 ///
 /// The brokers use TLS 1.3. Each broker has a certificate for its address. All certificates are
 /// signed by the same authority, which is there for this cluster alone: whoever has a certificate
