@@ -33,6 +33,7 @@ use crate::record::TopicPartition;
 use crate::settings::{Compaction, TopicOptions};
 
 use crate::schedule::{self, Maintenance, Schedule, Work};
+use crate::topic::name::NewNames;
 use crate::topic::{Topic, UNNAMED, check_name, deletion};
 use crate::topology::Topology;
 use crate::wait::Watermark;
@@ -302,6 +303,7 @@ impl BrokerOptions {
             topology: Topology::default(),
             released: Condvar::new(),
             topics_left: AtomicUsize::new(0),
+            new_names: NewNames::default(),
             has_unsure_topic: AtomicBool::new(false),
             is_retry_due: AtomicBool::new(false),
             closed: Watermark::default(),
@@ -396,6 +398,7 @@ struct Inner {
     released: Condvar,
     /// At least so many more topics can be created. 0: they have to be counted.
     topics_left: AtomicUsize,
+    new_names: NewNames,
     /// The creation of a topic has failed. It may be there nevertheless, with a name that a power cut can take back.
     has_unsure_topic: AtomicBool,
     /// A topic could not be read for a group. The schedule has an entry to try it again.
@@ -506,7 +509,9 @@ impl Broker {
 
     /// Creates a topic. It survives a power cut when this returns.
     ///
-    /// A name consists of 1 to 249 letters, digits, `.`, `_` and `-`. A broker has up to 100,000 topics.
+    /// A name consists of 1 to 249 letters, digits, `.`, `_` and `-`. So that the data
+    /// directory works on all systems, it must not differ from another one only in case, end with a
+    /// dot, or be a device of Windows, such as `con` or `aux.log`. A broker has up to 100,000 topics.
     ///
     #[doc = example!(broker)]
     /// broker.create_topic("orders", TopicOptions::new().partitions(3))?;
@@ -1030,6 +1035,15 @@ impl Broker {
             bail!(AlreadyExists, "there is a topic {name}");
         }
         let mut reservation = self.reserve(name, topics);
+        let Inner {
+            shared,
+            directory,
+            new_names,
+            ..
+        } = &*self.inner;
+        // In a cluster, the catalog has checked the name.
+        let claim = || shared.with_files(|| new_names.claim(&**directory, name));
+        let _claim = (!self.is_replicated()).then(claim).transpose()?;
         // The list of many topics takes longer than all the rest.
         let is_free = self
             .inner

@@ -2,7 +2,7 @@
 
 use crate::{Error, Result};
 use parking_lot::Mutex;
-use rustix::time::{ClockId, clock_gettime};
+
 use std::cell::Cell;
 use std::fmt;
 use std::ops::{Add, RangeInclusive, Sub};
@@ -183,9 +183,7 @@ fn time_of_day() -> Timestamp {
 #[cold]
 fn ask_system() -> Timestamp {
     let ticks = HAS_STEADY_TICKS.then(ticks);
-    let time = clock_gettime(ClockId::Realtime);
-    let nanos = time.tv_nsec as u64;
-    let now = Timestamp::from_millis(time.tv_sec * 1000 + (nanos / NANOS_PER_MILLI) as i64);
+    let (now, nanos) = system_time();
     // The slowest processors have a tick in little more than a nanosecond.
     let ticks_left = (NANOS_PER_MILLI - nanos % NANOS_PER_MILLI) / 2;
     LAST.set((now, ticks.map_or(0, |ticks| ticks.wrapping_add(ticks_left))));
@@ -193,6 +191,23 @@ fn ask_system() -> Timestamp {
 }
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
+
+/// The time of day, and the nanoseconds since its last full second. This takes fewer instructions
+/// than `SystemTime`, and its seconds have 64 bits also on systems with 32.
+#[cfg(unix)]
+fn system_time() -> (Timestamp, u64) {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
+    let nanos = time.tv_nsec as u64;
+    let millis = time.tv_sec * 1000 + (nanos / NANOS_PER_MILLI) as i64;
+    (Timestamp(millis), nanos)
+}
+
+#[cfg(not(unix))]
+fn system_time() -> (Timestamp, u64) {
+    let now = SystemTime::now();
+    let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+    (now.into(), since.subsec_nanos().into())
+}
 
 /// Whether Linux takes the time from the processor's counter. Then the counter is steady, and the same on all processors.
 static HAS_STEADY_TICKS: LazyLock<bool> = LazyLock::new(|| {
@@ -315,8 +330,20 @@ impl From<SystemTime> for Timestamp {
     }
 }
 
+/// The timestamps that a `SystemTime` can express.
+const SYSTEM_MILLIS: RangeInclusive<i64> = if cfg!(windows) {
+    // Windows counts steps of 100 nanoseconds since 1601.
+    const MILLIS_BEFORE_1970: i64 = 11_644_473_600_000;
+    -MILLIS_BEFORE_1970..=i64::MAX / 10_000 - MILLIS_BEFORE_1970
+} else {
+    i64::MIN..=i64::MAX
+};
+
 impl From<Timestamp> for SystemTime {
+    /// Times that the system cannot express become the nearest possible one. Windows has only the
+    /// years 1601 to 30827.
     fn from(time: Timestamp) -> Self {
+        let time = Timestamp(time.0.clamp(*SYSTEM_MILLIS.start(), *SYSTEM_MILLIS.end()));
         let distance = Duration::from_millis(time.0.unsigned_abs());
         if time.0 < 0 {
             UNIX_EPOCH - distance
@@ -516,7 +543,11 @@ mod tests {
             // The earliest moment is a millisecond further away than the latest one.
             assert_eq!(
                 Timestamp::from(SystemTime::from(Timestamp(millis))),
-                Timestamp(millis.max(-i64::MAX))
+                Timestamp(
+                    millis
+                        .clamp(*SYSTEM_MILLIS.start(), *SYSTEM_MILLIS.end())
+                        .max(-i64::MAX)
+                )
             );
         }
         assert_eq!(

@@ -1,6 +1,5 @@
 //! The error of all calls.
 
-use rustix::io::Errno;
 use std::any::Any;
 use std::fmt;
 use std::io;
@@ -383,12 +382,20 @@ const KINDS: [(ErrorKind, io::ErrorKind); 14] = [
     (ErrorKind::Unsupported, io::ErrorKind::Unsupported),
 ];
 
+/// The system's error numbers for too many open files, which have no `io::ErrorKind`.
+const TOO_MANY_FILES: [i32; 2] = if cfg!(windows) {
+    [4, 10024] // ERROR_TOO_MANY_OPEN_FILES, WSAEMFILE
+} else {
+    [23, 24] // ENFILE, EMFILE
+};
+
 impl From<io::Error> for Error {
     fn from(source: io::Error) -> Self {
         // An error that was an `annals::Error` before keeps its kind.
         source.downcast::<Self>().unwrap_or_else(|source| {
-            let lacks_files = Errno::from_io_error(&source)
-                .is_some_and(|errno| [Errno::MFILE, Errno::NFILE].contains(&errno));
+            let lacks_files = source
+                .raw_os_error()
+                .is_some_and(|code| TOO_MANY_FILES.contains(&code));
             let known = KINDS.iter().find(|(_, other)| *other == source.kind());
             let kind = if lacks_files {
                 ErrorKind::TooManyFiles
@@ -422,11 +429,11 @@ mod tests {
 
     #[test]
     fn the_system_error_stays_the_only_source_of_a_wrapped_error() {
-        let full = Error::from(io::Error::from(Errno::NOSPC)).at("orders/0");
+        let full = Error::from(io::Error::from_raw_os_error(28)).at("orders/0");
         let error = full.restate(ErrorKind::Poisoned, format!("a write has failed: {full}"));
         let error = Error::from(io::Error::from(error));
         assert_eq!(error.kind(), ErrorKind::Poisoned);
-        assert_eq!(error.raw_os_error(), Some(Errno::NOSPC.raw_os_error()));
+        assert_eq!(error.raw_os_error(), Some(28));
         assert_eq!(error.to_string().matches("os error").count(), 1);
         let source = error.source().unwrap();
         assert!(source.is::<io::Error>() && source.source().is_none());

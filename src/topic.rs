@@ -11,7 +11,10 @@
 //! change by a rename as well.
 
 pub(crate) mod deletion;
+pub(crate) mod name;
 mod replicated;
+
+pub(crate) use name::check_name;
 
 use crate::disk::Directory;
 use crate::error::{Reason, unless};
@@ -569,20 +572,6 @@ fn find_empty(parent: &dyn Directory, name: &str) -> Result<Option<Arc<dyn Direc
 /// The name of a directory that belongs to no topic, for example before the topic is complete.
 fn unnamed(id: u128) -> String {
     format!("{UNNAMED}{id:032x}")
-}
-
-/// Kafka's rule for the names of topics and groups.
-pub(crate) fn check_name(name: &str) -> Result<()> {
-    let is_good = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    if !(1..=249).contains(&name.len()) || !name.bytes().all(is_good) || name == "." || name == ".."
-    {
-        let error = error!(
-            InvalidInput,
-            "{name:?} is no name: it has to consist of 1 to 249 letters, digits, '.', '_' and '-'"
-        );
-        return Err(error.because(Reason::InvalidName));
-    }
-    Ok(())
 }
 
 /// The hash function MurmurHash2 with Kafka's seed.

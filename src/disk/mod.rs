@@ -3,14 +3,16 @@
 //! [`RealDirectory`] is a directory of the operating system. `SimDisk` (feature `sim`) is a disk in memory whose power can be cut.
 #![allow(
     unsafe_code,
-    reason = "mapped memory; each contract is stated where it is relied on"
+    reason = "mapped memory and calls of Windows; each contract is stated where it is relied on"
 )]
 
+mod portable;
 mod real;
 #[cfg(feature = "sim")]
 pub(crate) mod sim;
 mod window;
 
+pub(crate) use real::open_files_limit;
 pub use real::{RealDirectory, WriteMode};
 #[cfg(feature = "sim")]
 pub use sim::{Fault, Operation, SimDisk};
@@ -20,7 +22,7 @@ use crate::{Error, Result};
 use memmap2::MmapMut;
 use parking_lot::Mutex;
 use std::fmt;
-use std::os::fd::BorrowedFd;
+
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -36,7 +38,8 @@ pub const FILE_LEN_MAX: u64 = 2 << 30;
 /// A directory of files and other directories.
 ///
 /// Names are given without a path. Every error names the file or directory. Beside the errors that a method lists, it can fail with `Io`,
-/// with `TooManyFiles` if it has to open a file, and with `ReadOnly` if access is not permitted.
+/// with `TooManyFiles` if it has to open a file, with `ReadOnly` if access is not permitted, and on
+/// Windows with `Locked` if another program holds a file for seconds.
 ///
 /// A value stands for a place below the directory that was opened first. When this place is renamed or removed, the value has to be dropped:
 /// it would find whatever gets the old name later.
@@ -87,6 +90,9 @@ pub trait Directory: fmt::Debug + Send + Sync {
 
     /// Renames a file or a directory. An existing file `to` is replaced.
     ///
+    /// Both files may be open. A directory must contain no open file and no lock, because Windows
+    /// refuses to rename it then.
+    ///
     /// # Errors
     /// `NotFound` if `from` does not exist, `AlreadyExists` if both are directories and `to` is not empty.
     fn rename(&self, from: &str, to: &str) -> Result<()>;
@@ -116,6 +122,8 @@ pub trait Directory: fmt::Debug + Send + Sync {
     fn create_directory(&self, name: &str) -> Result<Arc<dyn Directory>>;
 
     /// Removes a directory with everything in it.
+    ///
+    /// Its files may be open, but it must contain no lock.
     ///
     /// # Errors
     /// `NotFound` if there is no such directory. After other errors, a part of the content may be removed.
@@ -186,10 +194,10 @@ pub trait File: fmt::Debug + Send + Sync {
     /// `ReadOnly` if the file was opened for reading, `Io` if the disk fails.
     fn truncate(&self, len: u64) -> Result<()>;
 
-    /// The file descriptor, if reserved bytes may be written through mapped memory.
+    /// The system's file, if reserved bytes may be written through mapped memory.
     ///
     /// Such writes have to stop before the file is cut.
-    fn mappable(&self) -> Option<BorrowedFd<'_>> {
+    fn mappable(&self) -> Option<&std::fs::File> {
         None
     }
 

@@ -13,7 +13,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// The size of the system's largest pages for files. A file that grows fast is extended by so many bytes at once.
+/// The size of the largest pages for files on x86-64, and a multiple of the size of ordinary pages
+/// on all processors. A file that grows fast is extended by so many bytes at once.
 ///
 /// The system maps such a page as a whole only if a map begins and ends at multiples of this. Otherwise, each 4 KiB of it take a page fault,
 /// and each fault goes through all of the large page.
@@ -22,8 +23,9 @@ pub(crate) const LARGE_PAGE: u32 = 2 << 20;
 /// So many writes after a sync are left to system calls. A mapped page takes a page fault then, and the next sync takes longer for it.
 const SYSTEM_CALLS: u32 = 100;
 
-/// The address space that a file takes while it grows fast.
-const FAST_MAP_LEN: u32 = 32 * LARGE_PAGE;
+/// The address space that a file takes while it grows fast. With addresses of 32 bits, a few dozen
+/// large maps would leave none for the program.
+const FAST_MAP_LEN: u32 = if usize::BITS < 64 { 2 } else { 32 } * LARGE_PAGE;
 
 /// The part of a file that is mapped into memory: the reserved bytes that the next appends go to.
 ///
@@ -103,7 +105,7 @@ impl Map {
         let memory = MmapOptions::new()
             .offset(range.start.into())
             .len(range.len())
-            .map_raw(&file.mappable()?)
+            .map_raw(file.mappable()?)
             .ok()?;
         Some(Arc::new(Self { memory, range }))
     }

@@ -16,7 +16,7 @@ use crate::schedule::{Maintenance, RETRY_DELAY, Schedule};
 use crate::{Error, ErrorKind, Result};
 use fastrand::Rng;
 use parking_lot::Mutex;
-use rustix::process::{Resource, getrlimit};
+
 use std::cmp::Reverse;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
@@ -46,11 +46,7 @@ impl Default for Limits {
     fn default() -> Self {
         // The other half of what the process may open is for readers, for work in progress, and for
         // the rest of the program.
-        let files_max = getrlimit(Resource::Nofile)
-            .current
-            .unwrap_or(u64::MAX)
-            .min(1 << 20)
-            / 2;
+        let files_max = crate::disk::open_files_limit().min(1 << 20) / 2;
         Self {
             disk_bytes_max: u64::MAX,
             unsynced_bytes_max: 512 << 20,

@@ -76,7 +76,7 @@ impl Frame {
 
     /// The length of frame and batch.
     fn framed_len(self) -> usize {
-        FRAME_LEN + self.len as usize
+        FRAME_LEN.saturating_add(self.len as usize)
     }
 
     /// The batch behind this frame, which stands at the start of `bytes`. `None`: it is damaged, or

@@ -22,7 +22,7 @@ fn names_are_those_of_kafka() {
             "{name:?}"
         );
     }
-    for name in ["a.b_c-D9", "...", "state", "catalog", &"a".repeat(249)] {
+    for name in ["a.b_c-D9", "..a", "state", "catalog", &"a".repeat(249)] {
         broker.create_topic(name, TopicOptions::new()).unwrap();
     }
     assert_eq!(
@@ -31,6 +31,37 @@ fn names_are_those_of_kafka() {
     );
     assert_eq!(kind(broker.topic("other")), ErrorKind::NotFound);
     assert_eq!(broker.topics().unwrap().len(), 6);
+}
+
+#[test]
+fn new_names_work_on_all_systems() -> annals::Result<()> {
+    let path = crate::support::TempDir::new();
+    let create = |broker: &Broker, name: &str| broker.create_topic(name, TopicOptions::new());
+    let broker = Broker::open(&path)?;
+    for name in ["con", "NUL", "aux.log", "Com1", "lpt9.a.b", "a.", "..."] {
+        let error = create(&broker, name).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidInput, "{name}");
+        assert!(error.to_string().contains("on Windows"), "{error}");
+        assert_eq!(kind(broker.topic(name)), ErrorKind::NotFound, "{name}");
+    }
+    for name in ["a", "console", "com10", "my.con", "orders"] {
+        create(&broker, name)?;
+    }
+    let refuses_other_case = |broker: &Broker| {
+        let error = create(broker, "Orders").unwrap_err();
+        assert!(error.to_string().contains("beside orders"), "{error}");
+        for name in ["Orders", "a."] {
+            assert_eq!(kind(broker.topic(name)), ErrorKind::NotFound, "{name}");
+        }
+    };
+    refuses_other_case(&broker);
+    broker.close()?;
+    let broker = Broker::open(&path)?;
+    refuses_other_case(&broker);
+    broker.delete_topic("orders")?;
+    create(&broker, "Orders")?;
+    assert_eq!(kind(create(&broker, "orders")), ErrorKind::InvalidInput);
+    Ok(())
 }
 
 #[test]

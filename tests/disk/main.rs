@@ -5,3 +5,4 @@ mod promises;
 #[path = "../support/mod.rs"]
 mod support;
 mod system;
+mod windows;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 /// Calls `test` with each kind of directory.
 fn for_each_disk(test: impl Fn(Arc<dyn Directory>)) {
     test(SimDisk::new(1).root());
+    test(SimDisk::windows(1).root());
     for mode in [
         WriteMode::Automatic,
         WriteMode::Mapped,
@@ -238,7 +239,7 @@ fn a_file_is_a_vector() {
                     model[from..(from + bytes.len()).min(model.len())]
                 );
             });
-            200
+            250
         },
     );
 }

@@ -1,7 +1,7 @@
 //! Backups concurrent with writers, retention, compaction and a chain of stream processes.
 
 use crate::read;
-use crate::support::{TempDir, repeat, size};
+use crate::support::{TempDir, any_disk, repeat, size};
 use annals::disk::{Fault, Operation, SimDisk};
 use annals::streams::{Output, Process};
 use annals::{Broker, Compaction, Durability, ErrorKind, Maintenance, Partition, Record};
@@ -195,7 +195,7 @@ fn run(seed: u64) -> Result<u64> {
         let broker = Broker::open(&*directory)?;
         (broker, Broker::open_read_only(&*directory)?)
     } else {
-        let broker = Broker::options().open_in(SimDisk::new(seed).root())?;
+        let broker = Broker::options().open_in(any_disk(seed).root())?;
         (broker.clone(), broker)
     };
     create_topics(&broker)?;
@@ -207,7 +207,7 @@ fn run(seed: u64) -> Result<u64> {
         for step in [0, 1] {
             scope.spawn(move || process(broker, step, seed + step as u64, progress).unwrap());
         }
-        let mut target = SimDisk::new(seed);
+        let mut target = any_disk(seed);
         let mut images = Vec::new();
         for _ in 0..BACKUP_COUNT {
             let goal = progress.written.load(SeqCst) + random.u64(..30);
@@ -215,7 +215,7 @@ fn run(seed: u64) -> Result<u64> {
                 std::thread::sleep(Duration::from_millis(1));
             }
             if random.u8(..5) == 0 {
-                target = SimDisk::new(seed);
+                target = any_disk(seed);
             }
             let before = (
                 progress.written.load(SeqCst),

@@ -309,12 +309,12 @@ fn assert_expected(error: &annals::Error) {
     );
 }
 
-fn run(seed: u64) -> u64 {
+fn run(new_disk: fn(u64) -> SimDisk, seed: u64) -> u64 {
     let random = &mut Rng::with_seed(seed);
     // Ids of topics and salts of segments come from here.
     fastrand::seed(seed);
     let clock = clock();
-    let (mut disk, mut model, mut images) = (SimDisk::new(seed), Model::default(), 0);
+    let (mut disk, mut model, mut images) = (new_disk(seed), Model::default(), 0);
     for _ in 0..6 {
         if random.bool() {
             disk.stop_after(random.u64(..600));
@@ -381,7 +381,16 @@ fn nothing_acknowledged_is_lost() {
     repeat(
         "crash images of a broker",
         size(1_000, 150_000, 3_000_000),
-        run,
+        |seed| run(SimDisk::new, seed),
+    );
+}
+
+#[test]
+fn the_same_holds_with_the_rules_of_windows() {
+    repeat(
+        "crash images of a broker with the rules of Windows",
+        size(300, 15_000, 500_000),
+        |seed| run(SimDisk::windows, seed),
     );
 }
 

@@ -213,9 +213,9 @@ fn cut_off_at_each_change(disk: &SimDisk, clock: &Clock, model: &Model) -> u64 {
     unreachable!()
 }
 
-fn run(seed: u64) -> u64 {
+fn run(new_disk: fn(u64) -> SimDisk, seed: u64) -> u64 {
     let random = &mut Rng::with_seed(seed);
-    let (mut disk, mut model) = (SimDisk::new(seed), Model::default());
+    let (mut disk, mut model) = (new_disk(seed), Model::default());
     let clock = Clock::manual(Timestamp::from_millis(0));
     let deletes = random.u8(..4) == 0;
     let mut images = 0;
@@ -281,7 +281,16 @@ fn readers_end_with_the_last_value_of_each_key() {
     repeat(
         "crash images of a compacted partition",
         size(300, 50_000, 1_000_000),
-        run,
+        |seed| run(SimDisk::new, seed),
+    );
+}
+
+#[test]
+fn the_same_holds_with_the_rules_of_windows() {
+    repeat(
+        "crash images of a compacted partition with the rules of Windows",
+        size(150, 8_000, 200_000),
+        |seed| run(SimDisk::windows, seed),
     );
 }
 

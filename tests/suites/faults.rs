@@ -95,7 +95,22 @@ fn fail_each<A: Default>(
     work: fn(&SimDisk, &mut A) -> Result<()>,
     check: impl Fn(&SimDisk, &A, Fault),
 ) {
-    let sound = SimDisk::new(0);
+    fail_each_on(SimDisk::new, what, work, &check);
+    fail_each_on(
+        SimDisk::windows,
+        &format!("{what} with the rules of Windows"),
+        work,
+        &check,
+    );
+}
+
+fn fail_each_on<A: Default>(
+    new_disk: fn(u64) -> SimDisk,
+    what: &str,
+    work: fn(&SimDisk, &mut A) -> Result<()>,
+    check: impl Fn(&SimDisk, &A, Fault),
+) {
+    let sound = new_disk(0);
     work(&sound, &mut A::default()).unwrap();
     let count = sound.count(Operation::Any);
     let step = size(23, 1, 1);
@@ -103,7 +118,7 @@ fn fail_each<A: Default>(
         for kind in [ErrorKind::Io, ErrorKind::NoSpace, ErrorKind::TooManyFiles] {
             let fault = Fault::new(Operation::Any).after(after).error(kind);
             for fault in [fault, fault.forever()] {
-                let (disk, mut acknowledged) = (SimDisk::new(after), A::default());
+                let (disk, mut acknowledged) = (new_disk(after), A::default());
                 disk.inject(fault);
                 work(&disk, &mut acknowledged).unwrap_or_else(|error| assert_named(&error));
                 check(&disk, &acknowledged, fault);

@@ -286,9 +286,9 @@ fn files(disk: &SimDisk) -> Vec<(String, Vec<u8>)> {
     disk.files().into_iter().map(read).collect()
 }
 
-fn run(seed: u64) -> u64 {
+fn run(new_disk: fn(u64) -> SimDisk, seed: u64) -> u64 {
     let random = &mut Rng::with_seed(seed);
-    let (mut disk, mut model) = (SimDisk::new(seed), Model::default());
+    let (mut disk, mut model) = (new_disk(seed), Model::default());
     // With a limit, files are also cut when they are removed.
     let disk_bytes_max = if random.bool() { u64::MAX } else { 1 << 40 };
     let open = |disk: &SimDisk| open_with(disk, disk_bytes_max);
@@ -390,7 +390,16 @@ fn nothing_acknowledged_is_lost() {
     repeat(
         "crash images of a partition",
         size(3_000, 350_000, 7_000_000),
-        run,
+        |seed| run(SimDisk::new, seed),
+    );
+}
+
+#[test]
+fn the_same_holds_with_the_rules_of_windows() {
+    repeat(
+        "crash images of a partition with the rules of Windows",
+        size(1_000, 40_000, 1_000_000),
+        |seed| run(SimDisk::windows, seed),
     );
 }
 

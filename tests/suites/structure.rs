@@ -202,7 +202,7 @@ fn imports_within_the_cluster_point_down() {
 }
 
 #[test]
-fn only_the_disk_and_the_clock_are_unsafe() {
+fn only_calls_of_the_system_are_unsafe() {
     for (path, text) in files(&["src"]) {
         let code = text.lines().filter(|line| !line.trim().starts_with("//"));
         let is_unsafe = code
@@ -210,7 +210,9 @@ fn only_the_disk_and_the_clock_are_unsafe() {
                 line.split(|letter: char| !letter.is_alphanumeric() && !"_-".contains(letter))
             })
             .any(|word| word == "unsafe");
-        let may_be = path.starts_with("src/disk") || path.ends_with("clock.rs");
+        let may_be = path.starts_with("src/disk")
+            || path.ends_with("clock.rs")
+            || path.starts_with("src/bin/annals/system");
         assert!(!is_unsafe || may_be, "{} has unsafe code", path.display());
     }
 }

@@ -59,7 +59,7 @@ fn make_slow(disk: &SimDisk) {
 }
 
 fn run(seed: u64) -> u64 {
-    let disk = SimDisk::new(seed);
+    let disk = crate::support::any_disk(seed);
     let log = open(
         &disk,
         if seed.is_multiple_of(2) {

@@ -8,13 +8,15 @@ use std::path::{Path, PathBuf};
 const PLACEHOLDER: &str = ".keep";
 
 fn path(name: &str) -> PathBuf {
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
+    let own = || Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
+    let golden = std::env::var_os("ANNALS_GOLDEN_IN").map_or_else(own, PathBuf::from);
     golden.join(name)
 }
 
 /// A copy of a golden directory, which the test may change.
 ///
-/// With `ANNALS_GOLDEN=write`, `write` first rewrites the golden directory.
+/// With `ANNALS_GOLDEN=write`, `write` first rewrites the golden directory. `ANNALS_GOLDEN_IN=PATH`
+/// keeps the golden directories there, so that one system can write them and another one read them.
 pub fn copy_of(name: &str, write: impl FnOnce(&Path) -> annals::Result<()>) -> TempDir {
     if std::env::var("ANNALS_GOLDEN").is_ok_and(|value| value == "write") {
         let written = TempDir::new();

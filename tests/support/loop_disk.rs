@@ -130,7 +130,7 @@ pub fn write_mapped(file: &dyn File, bytes: &[u8], at: u64) -> annals::Result<()
         Some(descriptor) if end <= file.len()? => {
             // SAFETY: no other code truncates the file meanwhile.
             let mut map =
-                unsafe { MmapOptions::new().len(end as usize).map_mut(&descriptor) }.unwrap();
+                unsafe { MmapOptions::new().len(end as usize).map_mut(descriptor) }.unwrap();
             map[at as usize..].copy_from_slice(bytes);
             Ok(())
         }

@@ -30,6 +30,14 @@ pub fn size(quick: u64, ci: u64, full: u64) -> u64 {
     }
 }
 
+/// An empty disk for a suite with seeds. One in three has the rules of Windows.
+pub fn any_disk(seed: u64) -> annals::disk::SimDisk {
+    match seed % 3 {
+        2 => annals::disk::SimDisk::windows(seed),
+        _ => annals::disk::SimDisk::new(seed),
+    }
+}
+
 /// Calls `run` with one seed after the other, on all processors, until the numbers that it returns
 /// add up to `goal`.
 ///

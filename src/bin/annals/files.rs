@@ -17,7 +17,7 @@ use serde::Serialize;
 use std::fmt;
 use std::io::{self, Write};
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt;
+
 use std::path::{Path, PathBuf};
 
 /// The topic with the committed offsets of groups. Users do not see it as a topic.
@@ -526,7 +526,6 @@ fn create_copy(original: &Path, copy: &Path) -> Outcome<RealDirectory> {
             format_args!("{} is not empty", copy.display()),
         ));
     }
-    // Only root can do this. The copy of another user belongs to that user.
-    let _ = std::os::unix::fs::chown(copy, Some(owner.uid()), Some(owner.gid()));
+    crate::system::copy_owner(&owner, copy);
     Ok(directory)
 }

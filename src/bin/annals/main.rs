@@ -16,6 +16,7 @@ mod output;
 mod process;
 mod produce;
 mod serve;
+mod system;
 mod topic;
 mod values;
 
@@ -27,7 +28,7 @@ use failure::{
 };
 use output::Output;
 use std::io::{self, Write};
-use std::os::fd::AsFd;
+
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -113,8 +114,8 @@ enum Command {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     print_events(&arguments);
-    let mut out = match io::stdout().as_fd().try_clone_to_owned() {
-        Ok(file) => Output::with_capacity(OUTPUT_BYTES, file.into()),
+    let mut out = match system::duplicate(io::stdout()) {
+        Ok(file) => Output::with_capacity(OUTPUT_BYTES, file),
         Err(error) => return Failure::from(error).report(),
     };
     let result = run(&arguments, &mut out);

@@ -2,13 +2,11 @@
 
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::FileType;
 use serde::Serialize;
 use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Write};
-use std::os::fd::AsFd;
+
 use tabwriter::TabWriter;
 
 /// Standard output with a buffer. `main` flushes it at the end.
@@ -53,21 +51,6 @@ impl Listing {
 /// A cell of a table. An unknown value is shown as `-`.
 pub fn cell(value: Option<impl Display>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
-}
-
-pub fn is_pipe(file: impl AsFd) -> bool {
-    rustix::fs::fstat(file).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_fifo())
-}
-
-/// Fails if the reader of standard output has closed the pipe. Otherwise only a write finds out.
-pub fn refuse_closed_pipe() -> io::Result<()> {
-    let stdout = io::stdout();
-    let mut files = [PollFd::new(&stdout, PollFlags::empty())];
-    poll(&mut files, Some(&Timespec::default()))?;
-    if files[0].revents().contains(PollFlags::ERR) {
-        return Err(io::ErrorKind::BrokenPipe.into());
-    }
-    Ok(())
 }
 
 /// A progress bar that counts things. Without a total, it shows only the count and the rate.

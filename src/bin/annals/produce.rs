@@ -5,7 +5,8 @@ use super::failure::{
 };
 use super::input::Lines;
 use super::json::ParsedRecord;
-use super::output::{Output, bytes_bar, is_pipe};
+use super::output::{Output, bytes_bar};
+use super::system::{self, has_input, is_pipe};
 use super::topic::user_topic;
 use super::values::{
     Level, RecordFormat, count_of, parse_time, partition_number, show_exact_bytes,
@@ -15,8 +16,6 @@ use annals::{ErrorKind, Header, Producer, Receipt, Record, Timestamp, TimestampS
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use indicatif::ProgressBar;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::FileType;
 use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
@@ -27,18 +26,12 @@ use std::time::Duration;
 const UNACKNOWLEDGED_MAX: usize = 50_000;
 /// While records wait for the disk and there is no input, the tool polls the receipts and the input
 /// at this interval.
-const INPUT_PAUSE: Timespec = Timespec {
-    tv_sec: 0,
-    tv_nsec: 1_000_000,
-};
+const INPUT_PAUSE: Duration = Duration::from_millis(1);
 /// Long enough that only `--batch` and the end of the available input decide which records are
 /// appended together.
 const LINGER: Duration = Duration::from_secs(1);
 /// How long the tool waits for the first input from a pipe before it takes the lock.
-const FIRST_INPUT_TIMEOUT: Timespec = Timespec {
-    tv_sec: 1,
-    tv_nsec: 0,
-};
+const FIRST_INPUT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A line of JSON is at most this many times as long as its record. The worst case is a record with
 /// many empty headers, each of which takes 2 bytes in a batch and 25 in JSON.
 const JSON_GROWTH_MAX: usize = 16;
@@ -131,7 +124,7 @@ pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome
     options.check();
     if is_pipe(io::stdin()) {
         // The pipe may come from `annals consume --group`, which needs the lock before it prints.
-        has_input(&FIRST_INPUT_TIMEOUT);
+        has_input(FIRST_INPUT_TIMEOUT);
     }
     let broker = data.open()?;
     let topic = user_topic(&broker, &options.topic)?;
@@ -171,9 +164,10 @@ pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome
 
 /// The size of standard input, if it is a file.
 fn input_len() -> Option<u64> {
-    let stat = rustix::fs::fstat(io::stdin()).ok()?;
-    let is_file = FileType::from_raw_mode(stat.st_mode).is_file();
-    stat.st_size.try_into().ok().filter(|_| is_file)
+    let input = system::duplicate(io::stdin()).ok()?;
+    let metadata = input.metadata().ok()?;
+    // Windows calls a pipe a file, too.
+    (metadata.is_file() && !is_pipe(&input)).then_some(metadata.len())
 }
 
 /// Turns lines into records, and sends them.
@@ -361,14 +355,6 @@ fn check_encoding(line: &[u8], options: &Options) -> Outcome {
     Ok(())
 }
 
-/// Waits for input. Returns whether a read from standard input returns at once.
-fn has_input(timeout: &Timespec) -> bool {
-    let stdin = io::stdin();
-    let mut files = [PollFd::new(&stdin, PollFlags::IN)];
-    // After an error, the read says what is wrong.
-    poll(&mut files, Some(timeout)).map_or(true, |ready_count| ready_count > 0)
-}
-
 impl Options {
     /// Refuses options that would have no effect in this format.
     fn check(&self) {
@@ -475,7 +461,7 @@ impl Sent<'_> {
     fn before_read(&mut self) -> Outcome {
         loop {
             self.acknowledge(usize::MAX)?;
-            if self.receipts.is_empty() || has_input(&INPUT_PAUSE) {
+            if self.receipts.is_empty() || has_input(INPUT_PAUSE) {
                 return Ok(());
             }
         }

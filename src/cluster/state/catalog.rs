@@ -73,6 +73,11 @@ impl CatalogState {
         if self.find(name).is_some() {
             bail!(AlreadyExists, "there is a topic {name}");
         }
+        crate::topic::name::ensure_portable(name)?;
+        let mut names = self.topics.values().map(|row| &row.name);
+        if let Some(other) = names.find(|other| other.eq_ignore_ascii_case(name)) {
+            return Err(crate::topic::name::differs_only_in_case(name, other));
+        }
         if self.topics.len() >= Broker::TOPICS_MAX {
             return Err(too_many_topics());
         }

@@ -5,11 +5,12 @@
 
 use crate::DataDirectory;
 use crate::failure::{Failure, Failures, GROUP_MOVED, LOCKED, OUTPUT, Outcome};
-use crate::output::{Output, is_pipe, refuse_closed_pipe};
+use crate::output::Output;
+use crate::system;
 use annals::{Broker, Compaction, Consumer, ErrorKind, StartAt, Topic};
-use rustix::io::{Errno, ioctl_fionread};
+
 use std::collections::BTreeMap;
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::io::{self, Write};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -125,8 +126,7 @@ impl<'a> Commits<'a> {
             return Err(Failure::new(OUTPUT, message).with(note));
         }
         // An `annals produce` that reads the output releases the lock at the end of its input.
-        *out.get_mut() = File::options().write(true).open("/dev/null")?;
-        rustix::stdio::dup2_stdout(out.get_ref()).map_err(io::Error::from)?;
+        system::close_output(out.get_mut())?;
         let started = Instant::now();
         loop {
             match self.commit(printed) {
@@ -174,16 +174,12 @@ impl<'a> Commits<'a> {
 
 fn lock_topic(data: &DataDirectory, topic: &Topic) -> Outcome<File> {
     let path = data.path()?.join(topic.name());
-    let directory =
-        File::open(&path).map_err(|error| annals::Error::from(error).at(path.display()))?;
-    match directory.try_lock() {
-        Err(TryLockError::WouldBlock) => {
-            let message = format!("another `annals consume --group` reads {}", topic.name());
-            Err(Failure::new(LOCKED, message))
-        }
-        // Network file systems cannot lock a directory. There, a commit notices the other process.
-        Ok(()) | Err(TryLockError::Error(_)) => Ok(directory),
-    }
+    let lock = system::try_lock_topic(&path)
+        .map_err(|error| annals::Error::from(error).at(path.display()))?;
+    lock.ok_or_else(|| {
+        let message = format!("another `annals consume --group` reads {}", topic.name());
+        Failure::new(LOCKED, message)
+    })
 }
 
 /// Flushes the output, and returns whether it is synced to its file or was read from its pipe. An
@@ -191,37 +187,9 @@ fn lock_topic(data: &DataDirectory, topic: &Topic) -> Outcome<File> {
 fn deliver(out: &mut Output) -> io::Result<bool> {
     out.flush()?;
     let file = out.get_ref();
-    if is_pipe(file) {
-        return wait_until_empty(file);
+    if system::is_pipe(file) {
+        // With a timeout, because a parent may read only after this process ends.
+        return system::wait_until_empty(file, PIPE_TIMEOUT);
     }
-    match rustix::fs::fsync(file) {
-        // Terminals and sockets cannot be synced.
-        Ok(()) | Err(Errno::INVAL | Errno::ROFS | Errno::NOTSUP) => Ok(true),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Waits until the reader has taken everything from the pipe. Fails if the reader ends before that.
-///
-/// Returns `false` after [`PIPE_TIMEOUT`], because a parent may read only after this process ends.
-fn wait_until_empty(pipe: &File) -> io::Result<bool> {
-    let mut last_len = u64::MAX;
-    let mut last_progress = Instant::now();
-    loop {
-        // Check the reader before the length: the reader may read the remaining bytes just before
-        // it ends.
-        let is_open = refuse_closed_pipe();
-        let len = ioctl_fionread(pipe).unwrap_or(0);
-        if len == 0 {
-            return Ok(true);
-        }
-        is_open?;
-        if len < last_len {
-            last_len = len;
-            last_progress = Instant::now();
-        } else if last_progress.elapsed() >= PIPE_TIMEOUT {
-            return Ok(false);
-        }
-        sleep(RETRY_DELAY);
-    }
+    system::sync_output(file).map(|()| true)
 }

@@ -8,7 +8,8 @@ use super::failure::{
     warn,
 };
 use super::json::JsonRecord;
-use super::output::{Output, count_bar, is_pipe, refuse_closed_pipe};
+use super::output::{Output, count_bar};
+use super::system::{is_pipe, refuse_closed_pipe};
 use super::values::{RecordFormat, parse_position, partition_number};
 use super::{DataDirectory, wrong_usage};
 use annals::{Broker, ErrorKind, Partition, RecordRef, Records, StartAt, Timestamp, Topic};

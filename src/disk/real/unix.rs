@@ -1,8 +1,10 @@
-//! The disk of the operating system.
+//! Files and directories on Linux, macOS and other POSIX systems.
 
-use crate::disk::{Directory, File, LARGE_PAGE, Lock};
+use super::{RealFile, WriteMode};
+use crate::disk::portable::{Kind, LOCK_NAME, Native};
+use crate::disk::{File, Lock};
 use crate::{Error, ErrorKind, Result};
-use rustix::fs::{AtFlags, Dir, FlockOperation, Mode, OFlags, Stat, flock};
+use rustix::fs::{AtFlags, Dir, FileType, FlockOperation, Mode, OFlags, Stat, flock};
 use rustix::io::{Errno, retry_on_intr as retry};
 use rustix::process::{Resource, geteuid, getrlimit};
 use std::fs;
@@ -10,73 +12,21 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
-/// The file that says who writes to a directory. No topic can have this name.
-const LOCK_NAME: &str = "~lock";
-
-/// How records are written to files.
-///
-#[doc = example!(path)]
-/// let log = Partition::options().write_mode(WriteMode::SystemCalls).open(&path)?;
-/// assert_eq!(log.append([Record::new("42")]).wait()?.offset(), 0);
-#[doc = example!(end)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum WriteMode {
-    /// [`Mapped`](Self::Mapped) where that is safe, and otherwise [`SystemCalls`](Self::SystemCalls).
-    ///
-    /// It is safe with ext4, XFS and tmpfs on 64-bit Linux.
-    #[default]
-    Automatic,
-    /// Records are copied into mapped pages. This is several times faster for small appends.
-    ///
-    /// The system ends the process if such a page has no space on the disk, or if another program cuts the file.
-    Mapped,
-    /// Records are written by system calls.
-    SystemCalls,
-}
-
-/// A directory of the operating system.
-///
-/// It is opened once. Everything in it is found through this handle, so it may be moved while it is in use, and no record goes to another
-/// directory that gets its old name. The directories in it have to stay where they are: if one is moved, its open files cannot be synced.
-///
-/// If root runs the program, new files belong to the owner of the directory, who has to open them later.
-///
-/// ```
-/// use annals::disk::{Directory, RealDirectory};
-///
-/// let path = std::env::temp_dir().join(format!("annals-doc-{}", std::process::id()));
-/// let directory = RealDirectory::create(&path)?;
-/// directory.create("a")?.write_at(b"hello", 0)?;
-/// assert_eq!(std::fs::read(path.join("a"))?, b"hello");
-/// # std::fs::remove_dir_all(path)?;
-/// # Ok::<(), annals::Error>(())
-/// ```
 #[derive(Clone, Debug)]
-pub struct RealDirectory {
+pub(super) struct SystemDirectory {
     /// The directory that was opened first. All others are found from here, because a process may have few files open.
     top: Arc<OwnedFd>,
     /// The way from there to this directory.
     relative: PathBuf,
     /// For messages.
     path: PathBuf,
-    write_mode: WriteMode,
+    pub(super) write_mode: WriteMode,
 }
 
-impl RealDirectory {
-    /// Opens a directory that exists.
-    ///
-    #[doc = example!(path)]
-    /// assert_eq!(RealDirectory::open(&path).unwrap_err().kind(), ErrorKind::NotFound);
-    /// std::fs::create_dir(&path)?;
-    /// assert_eq!(RealDirectory::open(&path)?.path(), path);
-    #[doc = example!(end)]
-    ///
-    /// # Errors
-    /// `NotFound` if there is no such directory, `ReadOnly` if this user may not read it.
-    pub fn open(path: impl AsRef<Path>) -> Result<Self> {
-        let path = path.as_ref();
+impl SystemDirectory {
+    pub(super) fn open_top(path: &Path) -> Result<Self> {
         let top = open_directory(rustix::fs::CWD, path).map_err(|error| failed(path, error))?;
         Ok(Self {
             top: Arc::new(top),
@@ -86,62 +36,13 @@ impl RealDirectory {
         })
     }
 
-    /// Opens a directory, and creates it and its parents if they are missing.
-    ///
-    /// A new directory survives a power cut.
-    ///
-    #[doc = example!(path)]
-    /// RealDirectory::create(path.join("logs/orders"))?;
-    /// assert!(path.join("logs/orders").is_dir());
-    #[doc = example!(end)]
-    ///
-    /// # Errors
-    /// `ReadOnly` if this user may not write there, `NoSpace` if the disk is full, `NotFound` if a part of the path is a file, `Io` if the
-    /// disk fails.
-    pub fn create(path: impl AsRef<Path>) -> Result<Self> {
-        let path = path.as_ref();
-        match (Self::open(path), path.parent(), path.file_name()) {
-            (Err(error), Some(parent), Some(name)) if error.kind() == ErrorKind::NotFound => {
-                let parent = Self::create(if parent.as_os_str().is_empty() {
-                    Path::new(".")
-                } else {
-                    parent
-                })?;
-                parent.make_directory(name.as_ref(), false)?;
-                // Otherwise the next call would take it for one that survives a power cut.
-                let remove = || {
-                    rustix::fs::unlinkat(
-                        &parent.top,
-                        parent.relative.join(name),
-                        AtFlags::REMOVEDIR,
-                    )
-                };
-                parent
-                    .sync()
-                    .inspect_err(|_| remove().unwrap_or_default())?;
-                Self::open(path)
-            }
-            (Ok(directory), ..)
-                if std::fs::read_dir(path).is_ok_and(|mut names| names.next().is_none()) =>
-            {
-                // Whoever has just made it may not have synced its name. This user may have no right to do that.
-                let _ = Self::open(path.join("..")).and_then(|parent| parent.sync());
-                Ok(directory)
-            }
-            (result, ..) => result,
-        }
+    /// Creates a directory on the way to a data directory, unless it is there.
+    pub(super) fn create_ancestor(&self, name: &Path) -> Result<()> {
+        self.make_directory(name, false)
     }
 
-    /// Chooses how files in this directory are written.
-    ///
-    #[doc = example!(path)]
-    /// // `open_in` uses the mode of the directory.
-    /// let directory = RealDirectory::create(&path)?.write_mode(WriteMode::SystemCalls);
-    /// let broker = Broker::options().open_in(std::sync::Arc::new(directory))?;
-    #[doc = example!(end)]
-    #[must_use]
-    pub fn write_mode(self, write_mode: WriteMode) -> Self {
-        Self { write_mode, ..self }
+    pub(super) fn remove_if_empty(&self, name: &Path) {
+        let _ = rustix::fs::unlinkat(&self.top, self.relative.join(name), AtFlags::REMOVEDIR);
     }
 
     /// Adds the name of a file to the error of an operation.
@@ -183,8 +84,10 @@ impl RealDirectory {
         Ok(Arc::new(RealFile {
             file,
             path: self.path.join(name),
-            directory: self.clone(),
-            directory_inode,
+            place: Place {
+                directory: self.clone(),
+                directory_inode,
+            },
             len_max,
         }))
     }
@@ -209,9 +112,7 @@ impl RealDirectory {
             Err(Errno::EXIST) => Ok(()),
             Err(error) => Err(error.into()),
             // Otherwise the next call would find it there, and leave it to root.
-            Ok(()) => give().inspect_err(|_| {
-                _ = rustix::fs::unlinkat(&self.top, &relative, AtFlags::REMOVEDIR)
-            }),
+            Ok(()) => give().inspect_err(|_| self.remove_if_empty(name)),
         };
         created.map_err(|error| failed(&self.path.join(name), error))
     }
@@ -316,7 +217,7 @@ fn give_to(owner: &Stat, file: impl AsFd) -> io::Result<()> {
 
 /// The error of an operation on a file or a directory.
 #[cold]
-fn failed(path: &Path, error: impl Into<io::Error>) -> Error {
+pub(super) fn failed(path: &Path, error: impl Into<io::Error>) -> Error {
     let error = error.into();
     let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
     let mut error = Error::from(error);
@@ -382,7 +283,7 @@ fn list(directory: OwnedFd) -> rustix::io::Result<Vec<String>> {
         .collect()
 }
 
-impl Directory for RealDirectory {
+impl Native for SystemDirectory {
     fn path(&self) -> &Path {
         &self.path
     }
@@ -391,8 +292,21 @@ impl Directory for RealDirectory {
         let mut names = open_directory(&self.top, &self.relative)
             .and_then(list)
             .map_err(|error| failed(&self.path, error))?;
-        names.retain(|name| ![".", "..", LOCK_NAME].contains(&&**name));
+        names.retain(|name| name != "." && name != "..");
         Ok(names)
+    }
+
+    fn kind_of(&self, name: &str) -> Result<Option<Kind>> {
+        let relative = self.relative.join(name);
+        match retry(|| rustix::fs::statat(&self.top, &relative, AtFlags::SYMLINK_NOFOLLOW)) {
+            Ok(facts) => Ok(Some(match FileType::from_raw_mode(facts.st_mode) {
+                FileType::RegularFile => Kind::File,
+                FileType::Directory => Kind::Directory,
+                _ => Kind::Other,
+            })),
+            Err(error) if super::hides_name(&error.into()) => Ok(None),
+            Err(error) => self.named(name, Err(error)),
+        }
     }
 
     fn open(&self, name: &str) -> Result<Arc<dyn File>> {
@@ -440,16 +354,21 @@ impl Directory for RealDirectory {
     }
 
     fn sync(&self) -> Result<()> {
-        let sync = || match open_directory(&self.top, &self.relative) {
+        let synced = match open_directory(&self.top, &self.relative) {
             // This syncs all files of the file system. It is slow, but needs no file to be opened.
             #[cfg(target_os = "linux")]
-            Err(Errno::MFILE | Errno::NFILE) => rustix::fs::syncfs(&self.top),
-            directory => rustix::fs::fsync(directory?),
+            Err(Errno::MFILE | Errno::NFILE) => {
+                retry(|| rustix::fs::syncfs(&self.top)).map_err(io::Error::from)
+            }
+            Err(error) => Err(error.into()),
+            // On macOS this is `F_FULLFSYNC`. A plain `fsync` would leave the names in the cache of
+            // the drive.
+            Ok(directory) => fs::File::from(directory).sync_all(),
         };
-        retry(sync).map_err(|error| failed(&self.path, error))
+        synced.map_err(|error| failed(&self.path, error))
     }
 
-    fn open_directory(&self, name: &str) -> Result<Arc<dyn Directory>> {
+    fn open_directory(&self, name: &str) -> Result<Self> {
         let (top, relative, path) = (
             self.top.clone(),
             self.relative.join(name),
@@ -468,15 +387,15 @@ impl Directory for RealDirectory {
         if has_other_case && !self.names()?.iter().any(|other| other == name) {
             return Err(failed(&path, Errno::NOENT));
         }
-        Ok(Arc::new(Self {
+        Ok(Self {
             top,
             relative,
             path,
             write_mode: self.write_mode,
-        }))
+        })
     }
 
-    fn create_directory(&self, name: &str) -> Result<Arc<dyn Directory>> {
+    fn create_directory(&self, name: &str) -> Result<Self> {
         self.make_directory(name.as_ref(), true)?;
         self.open_directory(name)
     }
@@ -513,8 +432,7 @@ impl Directory for RealDirectory {
                 LOCK_NAME,
                 self.give_to_owner(LOCK_NAME.as_ref(), file.as_fd(), true),
             )?;
-            // Others only read this to tell who it is. It has the same length each time, because cutting a file is slow.
-            let _ = file.write_all_at(format!("{:<10}\n", std::process::id()).as_bytes(), 0);
+            let _ = file.write_all_at(super::lock_holder().as_bytes(), 0);
         }
         // Closing the files is not enough: a process that was just started has them open for a moment.
         Ok(Lock::new(self.path.display(), move || {
@@ -542,126 +460,43 @@ fn remove_all(parent: &OwnedFd, name: impl rustix::path::Arg + Copy) -> rustix::
     rustix::fs::unlinkat(parent, name, AtFlags::REMOVEDIR)
 }
 
+/// Where an open file is.
 #[derive(Debug)]
-struct RealFile {
-    file: fs::File,
-    path: PathBuf,
-    directory: RealDirectory,
-    /// [`RealDirectory::inode`] when the file was opened. `None`: it does not matter where the directory is.
+pub(super) struct Place {
+    directory: SystemDirectory,
+    /// [`SystemDirectory::inode`] when the file was opened. `None`: it does not matter where the
+    /// directory is.
     directory_inode: Option<u64>,
-    /// The length up to which the process may write. The system ends a process that tries to write more. `None`: not at all, because the
-    /// file was opened for reading.
-    len_max: Option<u64>,
 }
 
-impl RealFile {
-    #[cold]
-    fn failed(&self, error: impl Into<io::Error>) -> Error {
-        // The file may have another name meanwhile.
-        let path = fs::read_link(format!("/proc/self/fd/{}", self.file.as_raw_fd()));
-        failed(path.as_ref().unwrap_or(&self.path), error)
-    }
-
-    /// The error of a read or a write.
-    #[cold]
-    fn failed_at(&self, position: u64, error: io::Error) -> Error {
-        let error = self.failed(error);
-        error.restate(error.kind(), format!("{error}, at position {position}"))
-    }
-
-    /// Fails if the process may not write up to `len`.
-    fn check_len(&self, len: u64) -> Result<()> {
-        match self.len_max {
-            None => Err(self.failed(io::Error::new(
-                io::ErrorKind::ReadOnlyFilesystem,
-                "the file was opened for reading",
-            ))),
-            Some(max) if len > max => {
-                let message = format!(
-                    "this process may not write files of more than {max} bytes (ulimit -f)"
-                );
-                Err(self.failed(io::Error::new(io::ErrorKind::FileTooLarge, message)))
-            }
-            Some(_) => Ok(()),
+impl Place {
+    /// Fails if nobody would find the file any more.
+    pub(super) fn ensure_linked(&self, file: &fs::File) -> io::Result<()> {
+        if name_count(file)? == 0 {
+            return Err(super::deleted_in_use());
         }
-    }
-
-    /// How many names the file has. 0: it was deleted.
-    fn name_count(&self) -> io::Result<u64> {
-        // Since Linux 6.13, the next write after a look at the times of a file changes them, and the next sync has to store them.
-        #[cfg(target_os = "linux")]
-        if let Ok(facts) = rustix::fs::statx(
-            &self.file,
-            "",
-            AtFlags::EMPTY_PATH,
-            rustix::fs::StatxFlags::NLINK,
-        ) {
-            return Ok(facts.stx_nlink.into());
-        }
-        Ok(self.file.metadata()?.nlink())
-    }
-
-    /// Writes zeros. The larger a write is, the larger are the pages that the system takes for it.
-    ///
-    /// With `fallocate` before, this would take a quarter less time. But that call reads the file system's map of free blocks, and so it
-    /// waits for the disk while a sync runs.
-    fn write_zeros(&self, from: u64, to: u64) -> io::Result<()> {
-        static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; LARGE_PAGE as usize]);
-        let write = |at: u64| {
-            self.file
-                .write_all_at(&ZEROS[..ZEROS.len().min((to - at) as usize)], at)
-        };
-        (from..to).step_by(ZEROS.len()).try_for_each(write)
-    }
-}
-
-impl File for RealFile {
-    fn len(&self) -> Result<u64> {
-        Ok(self
-            .file
-            .metadata()
-            .map_err(|error| self.failed(error))?
-            .len())
-    }
-
-    fn read_at(&self, buffer: &mut [u8], at: u64) -> Result<usize> {
-        let mut done = 0;
-        while done < buffer.len() {
-            match self.file.read_at(&mut buffer[done..], at + done as u64) {
-                Ok(0) => break,
-                Ok(count) => done += count,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(self.failed_at(at, error)),
-            }
-        }
-        Ok(done)
-    }
-
-    fn write_at(&self, bytes: &[u8], at: u64) -> Result<()> {
-        self.check_len(at.saturating_add(bytes.len() as u64))?;
-        self.file
-            .write_all_at(bytes, at)
-            .map_err(|error| self.failed_at(at, error))
-    }
-
-    fn reserve(&self, len: u64) -> Result<()> {
-        let old_len = self.len()?;
-        if len <= old_len {
+        let Some(inode) = self.directory_inode else {
             return Ok(());
+        };
+        match self.directory.inode() {
+            Ok(present) if present == inode => Ok(()),
+            Ok(_) | Err(Errno::NOENT) => {
+                let directory = self.directory.path.display();
+                let message = format!("{directory} was moved or replaced while it was in use");
+                Err(io::Error::new(io::ErrorKind::NotFound, message))
+            }
+            Err(error) => Err(error.into()),
         }
-        self.check_len(len)?;
-        self.write_zeros(old_len, len).or_else(|error| {
-            self.file
-                .set_len(old_len)
-                .map_err(|error| self.failed(error))?;
-            Err(self.failed(error))
-        })
     }
 
-    fn mappable(&self) -> Option<BorrowedFd<'_>> {
+    #[cfg_attr(
+        not(all(target_os = "linux", target_pointer_width = "64")),
+        expect(unused_variables, reason = "only Linux is asked for its file system")
+    )]
+    pub(super) fn can_be_mapped(&self, file: &fs::File) -> bool {
         // Copy-on-write file systems need new space when a page is changed, and may have none. Network file systems can lose their server. Both
         // would end the process.
-        let can_be_mapped = match self.directory.write_mode {
+        match self.directory.write_mode {
             WriteMode::Mapped => true,
             WriteMode::SystemCalls => false,
             #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
@@ -669,61 +504,54 @@ impl File for RealFile {
                 const EXT4: u32 = 0xef53;
                 const XFS: u32 = 0x5846_5342;
                 const TMPFS: u32 = 0x0102_1994;
-                rustix::fs::fstatfs(&self.file)
+                rustix::fs::fstatfs(file)
                     .is_ok_and(|system| [EXT4, XFS, TMPFS].contains(&(system.f_type as u32)))
             }
             #[cfg(not(all(target_os = "linux", target_pointer_width = "64")))]
             WriteMode::Automatic => false,
-        };
-        can_be_mapped.then(|| self.file.as_fd())
-    }
-
-    fn truncate(&self, len: u64) -> Result<()> {
-        self.check_len(0)?;
-        if len < self.len()? {
-            self.file.set_len(len).map_err(|error| self.failed(error))?;
         }
-        Ok(())
     }
+}
 
-    fn sync(&self) -> Result<()> {
-        self.file.sync_data().map_err(|error| self.failed(error))?;
-        self.ensure_linked()
-    }
-
+/// How many names the file has. 0: it was deleted.
+fn name_count(file: &fs::File) -> io::Result<u64> {
+    // Since Linux 6.13, the next write after a look at the times of a file changes them, and the next sync has to store them.
     #[cfg(target_os = "linux")]
-    fn start_sync(&self) {
-        use std::ffi::{c_int, c_uint};
-        // rustix lacks this call. It takes only numbers, so no argument can make it unsafe.
-        unsafe extern "C" {
-            safe fn sync_file_range(file: c_int, from: i64, len: i64, flags: c_uint) -> c_int;
-        }
-        // The flags that wait would also consume an error, which the next sync has to report.
-        const SYNC_FILE_RANGE_WRITE: c_uint = 2;
-        sync_file_range(self.file.as_raw_fd(), 0, 0, SYNC_FILE_RANGE_WRITE);
+    if let Ok(facts) =
+        rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, rustix::fs::StatxFlags::NLINK)
+    {
+        return Ok(facts.stx_nlink.into());
     }
+    Ok(file.metadata()?.nlink())
+}
 
-    fn ensure_linked(&self) -> Result<()> {
-        if self.name_count().map_err(|error| self.failed(error))? == 0 {
-            return Err(self.failed(io::Error::new(
-                io::ErrorKind::NotFound,
-                "the file was deleted while it was in use",
-            )));
-        }
-        let Some(inode) = self.directory_inode else {
-            return Ok(());
-        };
-        match self.directory.inode() {
-            Ok(present) if present == inode => Ok(()),
-            // Nobody would find the file any more.
-            Ok(_) | Err(Errno::NOENT) => {
-                let message = format!(
-                    "{} was moved or replaced while it was in use",
-                    self.directory.path.display()
-                );
-                Err(self.failed(io::Error::new(io::ErrorKind::NotFound, message)))
-            }
-            Err(error) => Err(failed(&self.directory.path, error)),
-        }
+/// The path that an open file has now, if it is known.
+pub(super) fn present_path(file: &fs::File) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()
+}
+
+pub(super) fn read_at(file: &fs::File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
+    file.read_at(buffer, at)
+}
+
+pub(super) fn write_all_at(file: &fs::File, bytes: &[u8], at: u64) -> io::Result<()> {
+    file.write_all_at(bytes, at)
+}
+
+/// Starts to write the changed pages of a file to the disk.
+#[cfg(target_os = "linux")]
+pub(super) fn start_sync(file: &fs::File) {
+    use std::ffi::{c_int, c_uint};
+    // rustix lacks this call. It takes only numbers, so no argument can make it unsafe.
+    unsafe extern "C" {
+        safe fn sync_file_range(file: c_int, from: i64, len: i64, flags: c_uint) -> c_int;
     }
+    // The flags that wait would also consume an error, which the next sync has to report.
+    const SYNC_FILE_RANGE_WRITE: c_uint = 2;
+    sync_file_range(file.as_raw_fd(), 0, 0, SYNC_FILE_RANGE_WRITE);
+}
+
+/// How many files the process may open.
+pub(crate) fn open_files_limit() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }

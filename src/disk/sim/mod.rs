@@ -1,5 +1,8 @@
 //! A disk in memory, to test programs against crashes, full disks and errors.
 
+mod windows;
+
+use crate::disk::portable::{Kind, Native, Portable, Windows, visible_name};
 use crate::disk::{Directory, File, Lock};
 use crate::{Error, ErrorKind, Result};
 use fastrand::Rng;
@@ -8,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use windows::{Access, Rules};
 
 /// A disk writes sectors. Each one is written whole, but for a power cut at the wrong moment.
 const SECTOR: usize = 512;
@@ -204,6 +208,8 @@ struct State {
     budget: u64,
     used: u64,
     on_sync: Option<Arc<dyn Fn() + Send + Sync>>,
+    /// `None`: the disk has the rules of POSIX.
+    windows: Option<Rules>,
     random: Rng,
 }
 
@@ -244,6 +250,8 @@ struct Contents {
     is_named: bool,
     /// How many times the file is open. Its space is free when it has no name and is not open.
     open_count: usize,
+    /// The directory in which the file was created. A power cut can bring it back only there.
+    home: usize,
 }
 
 impl SimDisk {
@@ -264,8 +272,33 @@ impl SimDisk {
             budget: u64::MAX,
             used: 0,
             on_sync: None,
+            windows: None,
             random: Rng::with_seed(seed),
         })
+    }
+
+    /// An empty disk with the strictest rules that Windows has for open files.
+    ///
+    /// - No file can be renamed over one that is open.
+    /// - A deleted file keeps its name until it is closed.
+    /// - A directory with an open file or a lock in it cannot be renamed or removed.
+    /// - A virus scanner holds files for a moment, and one in eight operations on them is refused.
+    ///
+    /// The same code as on Windows keeps the promises of [`Directory`] under these rules. So a
+    /// program sees more operations and more moments for a crash, and only one new error: `Locked`
+    /// for a directory that is in use.
+    ///
+    #[doc = example!()]
+    /// let root = SimDisk::windows(1).root();
+    /// let file = root.create_directory("notes")?.create("a")?;
+    /// assert_eq!(root.rename("notes", "old").unwrap_err().kind(), ErrorKind::Locked);
+    /// drop(file);
+    /// root.rename("notes", "old")?;
+    #[doc = example!(end)]
+    pub fn windows(seed: u64) -> Self {
+        let disk = Self::new(seed);
+        disk.state.lock().windows = Some(Rules::default());
+        disk
     }
 
     fn with(state: State) -> Self {
@@ -281,10 +314,11 @@ impl SimDisk {
     /// assert_eq!(disk.root().names()?, ["orders"]);
     #[doc = example!(end)]
     pub fn root(&self) -> Arc<dyn Directory> {
-        Arc::new(SimDirectory {
+        Arc::new(Portable::new(SimDirectory {
             disk: self.clone(),
             path: PathBuf::from("/"),
-        })
+            has_windows_rules: self.state.lock().windows.is_some(),
+        }))
     }
 
     /// A copy of the disk as a killed process leaves it.
@@ -301,7 +335,11 @@ impl SimDisk {
     pub fn after_kill(&self) -> Self {
         let mut state = self.state.lock();
         let random = state.random.fork();
-        Self::with(state.restarted(state.files.clone(), state.directories.clone(), random))
+        let mut directories = state.directories.clone();
+        if let Some(windows) = &state.windows {
+            windows.close_all(&mut directories);
+        }
+        Self::with(state.restarted(state.files.clone(), directories, random))
     }
 
     /// A copy of the disk as a power cut may leave it.
@@ -320,11 +358,14 @@ impl SimDisk {
     pub fn after_power_cut(&self) -> Self {
         let state = &mut *self.state.lock();
         let mut random = state.random.fork();
-        let directories: Vec<_> = state
+        let mut directories: Vec<_> = state
             .directories
             .iter()
             .map(|names| names.after_power_cut(&mut random))
             .collect();
+        if state.windows.is_some() {
+            windows::keep_moves_atomic(&mut directories);
+        }
         let mut files = vec![Contents::default(); state.files.len()];
         for entry in directories.iter().flat_map(|names| names.live.values()) {
             if let &Entry::File(file) = entry {
@@ -469,7 +510,7 @@ impl SimDisk {
         let state = &mut *self.state.lock();
         let file = state.file(path.as_ref())?;
         let Contents { live, synced, .. } = &mut state.files[file];
-        let at = position as usize;
+        let at = index(position);
         if at >= live.len() {
             return Err(failed(
                 path.as_ref(),
@@ -517,6 +558,7 @@ impl State {
             budget: self.budget,
             used,
             on_sync,
+            windows: self.windows.as_ref().map(|_| Rules::default()),
             random,
         }
     }
@@ -634,7 +676,11 @@ impl State {
     }
 
     fn list_files(&self, directory: usize, path: &str, files: &mut Vec<(String, u64)>) {
-        for (name, &entry) in &self.directories[directory].live {
+        let names = &self.directories[directory].live;
+        for (name, &entry) in names {
+            let Some(name) = visible_name(name, |name| names.contains_key(name)) else {
+                continue;
+            };
             let path = format!("{path}/{name}");
             match entry {
                 Entry::File(file) => files.push((path, self.files[file].live.len() as u64)),
@@ -680,6 +726,7 @@ impl State {
             if let Entry::File(file) = entry
                 && !self.files[file].is_named
                 && self.files[file].open_count == 0
+                && self.files[file].home == directory
             {
                 // No power cut can bring this file back.
                 self.files[file] = Contents::default();
@@ -695,14 +742,40 @@ impl State {
                 .iter()
                 .try_for_each(|name| self.remove_all(directory, &path.join(name)))?;
         }
+        self.refuse_busy(path, Access::Remove)?;
         self.begin(Operation::Remove, path)?;
-        self.change(parent, Change::Remove(name_of(path)));
+        self.remove(parent, name_of(path));
         Ok(())
+    }
+
+    /// What `path` stands for, if it exists.
+    fn entry(&self, path: &Path) -> Option<Entry> {
+        let parent = self.directory(path.parent()?).ok()?;
+        self.directories[parent]
+            .live
+            .get(path.file_name()?.to_str()?)
+            .copied()
+    }
+
+    fn remove(&mut self, directory: usize, name: String) {
+        if let Some(windows) = &mut self.windows
+            && let Some(&Entry::File(file)) = self.directories[directory].live.get(&name)
+            && self.files[file].open_count > 0
+        {
+            windows.delete_on_close(file, directory, name);
+        } else {
+            self.change(directory, Change::Remove(name));
+        }
     }
 }
 
 fn failed(path: &Path, kind: ErrorKind, message: &str) -> Error {
     Error::new(kind, format!("{}: {message}", path.display()))
+}
+
+/// A position in a file as an index. On a system with 32 bits, large ones must not wrap around.
+fn index(position: u64) -> usize {
+    usize::try_from(position).unwrap_or(usize::MAX)
 }
 
 fn name_of(path: &Path) -> String {
@@ -811,6 +884,7 @@ impl Contents {
         Self {
             live: synced.clone(),
             synced,
+            home: self.home,
             ..Self::default()
         }
     }
@@ -862,12 +936,22 @@ impl Contents {
 struct SimDirectory {
     disk: SimDisk,
     path: PathBuf,
+    has_windows_rules: bool,
 }
 
 impl SimDirectory {
+    fn at(&self, path: PathBuf) -> Self {
+        Self {
+            disk: self.disk.clone(),
+            path,
+            has_windows_rules: self.has_windows_rules,
+        }
+    }
+
     fn open_with(&self, name: &str, is_read_only: bool) -> Result<Arc<dyn File>> {
         let path = self.path.join(name);
         let mut state = self.disk.enter();
+        state.refuse_busy(&path, Access::Open)?;
         state.begin(Operation::Open, &path)?;
         let file = state.file(&path)?;
         Ok(self.opened(&mut state, file, path, is_read_only))
@@ -906,7 +990,7 @@ impl SimDisk {
     }
 }
 
-impl Directory for SimDirectory {
+impl Native for SimDirectory {
     fn path(&self) -> &Path {
         &self.path
     }
@@ -916,6 +1000,14 @@ impl Directory for SimDirectory {
         state.begin(Operation::List, &self.path)?;
         let directory = state.directory(&self.path)?;
         Ok(state.directories[directory].live.keys().cloned().collect())
+    }
+
+    fn kind_of(&self, name: &str) -> Result<Option<Kind>> {
+        let entry = self.disk.state.lock().entry(&self.path.join(name));
+        Ok(entry.map(|entry| match entry {
+            Entry::File(_) => Kind::File,
+            Entry::Directory(_) => Kind::Directory,
+        }))
     }
 
     fn open(&self, name: &str) -> Result<Arc<dyn File>> {
@@ -929,6 +1021,7 @@ impl Directory for SimDirectory {
     fn create(&self, name: &str) -> Result<Arc<dyn File>> {
         let path = self.path.join(name);
         let mut state = self.disk.enter();
+        state.refuse_busy(&path, Access::Open)?;
         state.begin(Operation::Create, &path)?;
         let directory = state.directory(&self.path)?;
         let file = match state.directories[directory].live.get(name) {
@@ -947,6 +1040,7 @@ impl Directory for SimDirectory {
                 state.take_space(SPACE_STEP, &path)?;
                 state.files.push(Contents {
                     is_named: true,
+                    home: directory,
                     ..Contents::default()
                 });
                 let file = state.files.len() - 1;
@@ -963,6 +1057,8 @@ impl Directory for SimDirectory {
     fn rename(&self, from: &str, to: &str) -> Result<()> {
         let path = self.path.join(from);
         let mut state = self.disk.enter();
+        state.refuse_busy(&path, Access::Rename)?;
+        state.refuse_busy(&self.path.join(to), Access::Replace)?;
         state.begin(Operation::Rename, &path)?;
         let directory = state.directory(&self.path)?;
         let names = &state.directories[directory].live;
@@ -983,10 +1079,11 @@ impl Directory for SimDirectory {
     fn remove(&self, name: &str) -> Result<()> {
         let path = self.path.join(name);
         let mut state = self.disk.enter();
+        state.refuse_busy(&path, Access::Remove)?;
         state.begin(Operation::Remove, &path)?;
         state.file(&path)?;
         let directory = state.directory(&self.path)?;
-        state.change(directory, Change::Remove(name.to_owned()));
+        state.remove(directory, name.to_owned());
         Ok(())
     }
 
@@ -998,18 +1095,15 @@ impl Directory for SimDirectory {
         Ok(())
     }
 
-    fn open_directory(&self, name: &str) -> Result<Arc<dyn Directory>> {
+    fn open_directory(&self, name: &str) -> Result<Self> {
         let path = self.path.join(name);
         let mut state = self.disk.enter();
         state.begin(Operation::Open, &path)?;
         state.directory(&path)?;
-        Ok(Arc::new(Self {
-            disk: self.disk.clone(),
-            path,
-        }))
+        Ok(self.at(path))
     }
 
-    fn create_directory(&self, name: &str) -> Result<Arc<dyn Directory>> {
+    fn create_directory(&self, name: &str) -> Result<Self> {
         let path = self.path.join(name);
         let mut state = self.disk.enter();
         let parent = state.directory(&self.path)?;
@@ -1026,10 +1120,7 @@ impl Directory for SimDirectory {
                 state.change(parent, Change::Create(name.to_owned(), directory));
             }
         }
-        Ok(Arc::new(Self {
-            disk: self.disk.clone(),
-            path,
-        }))
+        Ok(self.at(path))
     }
 
     fn remove_directory(&self, name: &str) -> Result<()> {
@@ -1056,6 +1147,10 @@ impl Directory for SimDirectory {
             disk.state.lock().locked.remove(&directory);
         }))
     }
+
+    fn windows(&self) -> Option<&dyn Windows> {
+        self.has_windows_rules.then_some(self)
+    }
 }
 
 /// An open file on a simulated disk.
@@ -1069,7 +1164,8 @@ struct SimFile {
 
 impl SimFile {
     fn ensure_named(&self, state: &State) -> Result<()> {
-        if state.files[self.file].is_named {
+        let is_deleted = (state.windows.as_ref()).is_some_and(|rules| rules.is_deleted(self.file));
+        if state.files[self.file].is_named && !is_deleted {
             return Ok(());
         }
         let message = "the file was deleted while it was in use";
@@ -1099,7 +1195,7 @@ impl File for SimFile {
         state.begin(Operation::Read, &self.path)?;
         let bytes = state.files[self.file]
             .live
-            .get(at as usize..)
+            .get(index(at)..)
             .unwrap_or_default();
         let count = bytes.len().min(buffer.len());
         buffer[..count].copy_from_slice(&bytes[..count]);
@@ -1109,7 +1205,7 @@ impl File for SimFile {
     fn write_at(&self, mut bytes: &[u8], at: u64) -> Result<()> {
         self.refuse_read_only()?;
         let state = &mut *self.disk.enter();
-        let (at, was_stopped) = (at as usize, state.is_stopped);
+        let (at, was_stopped) = (index(at), state.is_stopped);
         let mut result = state.begin(Operation::Write, &self.path);
         if result.is_err() {
             // A part of the bytes is written, but none after the computer has stopped.
@@ -1136,7 +1232,7 @@ impl File for SimFile {
         let mut state = self.disk.enter();
         state.begin(Operation::Reserve, &self.path)?;
         let old_len = state.files[self.file].live.len();
-        let result = state.extend(self.file, len as usize, &self.path);
+        let result = state.extend(self.file, index(len), &self.path);
         if result.is_err() {
             state.cut(self.file, old_len);
         }
@@ -1147,7 +1243,7 @@ impl File for SimFile {
         self.refuse_read_only()?;
         let mut state = self.disk.enter();
         state.begin(Operation::Truncate, &self.path)?;
-        state.cut(self.file, len as usize);
+        state.cut(self.file, index(len));
         Ok(())
     }
 
@@ -1177,5 +1273,13 @@ impl Drop for SimFile {
         let mut state = self.disk.state.lock();
         state.files[self.file].open_count -= 1;
         state.free_unused(self.file);
+        if state.files[self.file].open_count == 0
+            && let Some((directory, name)) = state
+                .windows
+                .as_mut()
+                .and_then(|windows| windows.close(self.file))
+        {
+            state.change(directory, Change::Remove(name));
+        }
     }
 }

@@ -1,0 +1,11 @@
+//! What the tool needs of pipes, locks and owners, and the standard library does not have.
+
+#[cfg(unix)]
+mod unix;
+#[cfg(windows)]
+mod windows;
+
+#[cfg(unix)]
+pub use unix::*;
+#[cfg(windows)]
+pub use windows::*;

@@ -1,0 +1,95 @@
+//! Linux, macOS and other POSIX systems.
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::FileType;
+use rustix::io::{Errno, ioctl_fionread};
+use std::fs::{File, Metadata, TryLockError};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// How often the tool checks whether a pipe is empty.
+const PIPE_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A second handle of a standard stream.
+pub fn duplicate(stream: impl AsFd) -> io::Result<File> {
+    Ok(stream.as_fd().try_clone_to_owned()?.into())
+}
+
+pub fn is_pipe(file: impl AsFd) -> bool {
+    rustix::fs::fstat(file).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_fifo())
+}
+
+/// Waits for input. Returns whether a read from standard input returns at once.
+pub fn has_input(timeout: Duration) -> bool {
+    let stdin = io::stdin();
+    let mut files = [PollFd::new(&stdin, PollFlags::IN)];
+    let timeout = Timespec::try_from(timeout).ok();
+    // After an error, the read says what is wrong.
+    poll(&mut files, timeout.as_ref()).map_or(true, |ready_count| ready_count > 0)
+}
+
+/// Fails if the reader of standard output has closed the pipe. Otherwise only a write finds out.
+pub fn refuse_closed_pipe() -> io::Result<()> {
+    let stdout = io::stdout();
+    let mut files = [PollFd::new(&stdout, PollFlags::empty())];
+    poll(&mut files, Some(&Timespec::default()))?;
+    if files[0].revents().contains(PollFlags::ERR) {
+        return Err(io::ErrorKind::BrokenPipe.into());
+    }
+    Ok(())
+}
+
+/// Waits until the reader has taken everything from the pipe of standard output. Fails if the reader
+/// ends before that. Returns `false` if it takes nothing for `timeout`.
+pub fn wait_until_empty(pipe: &File, timeout: Duration) -> io::Result<bool> {
+    let mut last_len = u64::MAX;
+    let mut last_progress = Instant::now();
+    loop {
+        // Check the reader before the length: it may read the remaining bytes just before it ends.
+        let is_open = refuse_closed_pipe();
+        let len = ioctl_fionread(pipe).unwrap_or(0);
+        if len == 0 {
+            return Ok(true);
+        }
+        is_open?;
+        if len < last_len {
+            last_len = len;
+            last_progress = Instant::now();
+        } else if last_progress.elapsed() >= timeout {
+            return Ok(false);
+        }
+        std::thread::sleep(PIPE_INTERVAL);
+    }
+}
+
+/// Brings the output to the disk if it is a file. Terminals and sockets cannot be synced.
+pub fn sync_output(file: &File) -> io::Result<()> {
+    match rustix::fs::fsync(file) {
+        Ok(()) | Err(Errno::INVAL | Errno::ROFS | Errno::NOTSUP) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Closes standard output and its second handle `out`. What is written later is discarded.
+pub fn close_output(out: &mut File) -> io::Result<()> {
+    *out = File::options().write(true).open("/dev/null")?;
+    Ok(rustix::stdio::dup2_stdout(out)?)
+}
+
+/// Locks a topic against other processes of the tool. `None`: another one has the lock.
+pub fn try_lock_topic(directory: &Path) -> io::Result<Option<File>> {
+    let directory = File::open(directory)?;
+    match directory.try_lock() {
+        Err(TryLockError::WouldBlock) => Ok(None),
+        // Network file systems cannot lock a directory. There, a commit notices the other process.
+        Ok(()) | Err(TryLockError::Error(_)) => Ok(Some(directory)),
+    }
+}
+
+/// Gives `path` to the owner of `original`. Only root can do this, and for others nothing changes.
+pub fn copy_owner(original: &Metadata, path: &Path) {
+    let _ = std::os::unix::fs::chown(path, Some(original.uid()), Some(original.gid()));
+}
