@@ -39,7 +39,7 @@ fn topics() {
             "compaction_ms": 86_400_000, "segment_bytes_max": 100_000_000,
             "compaction_lag_max_ms": 604_800_000,
             "segment_age_max_ms": 604_800_000, "batch_bytes_max": 1 << 20,
-            "timestamps": "create", "durability": "durable", "read_level": "durable",
+            "timestamps": "producer", "durability": "durable", "read_level": "durable",
         })
     );
     assert_eq!(

@@ -150,7 +150,7 @@ pub struct Settings {
     /// Largest batch, and so the largest record, 1KiB to 64MiB [new topic: 1MiB].
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes_u32)]
     batch_bytes_max: Option<u32>,
-    /// Where timestamps come from [new topic: create].
+    /// Where timestamps come from [new topic: producer].
     #[arg(long, value_name = "SOURCE")]
     timestamps: Option<Timestamps>,
     /// When a record counts as acknowledged, unless the producer says otherwise [new topic:
@@ -165,7 +165,7 @@ pub struct Settings {
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Timestamps {
     /// The time of the record, or the time at which it was sent.
-    Create,
+    Producer,
     /// The time at which the log stored the record.
     Append,
 }
@@ -173,7 +173,7 @@ enum Timestamps {
 impl From<Timestamps> for TimestampSource {
     fn from(timestamps: Timestamps) -> Self {
         match timestamps {
-            Timestamps::Create => Self::Producer,
+            Timestamps::Producer => Self::Producer,
             Timestamps::Append => Self::Append,
         }
     }
@@ -584,7 +584,7 @@ impl From<TopicOptions> for ShownSettings {
             segment_age_max,
             batch_bytes_max,
             timestamps: match timestamps {
-                TimestampSource::Producer => "create",
+                TimestampSource::Producer => "producer",
                 TimestampSource::Append => "append",
             },
             durability: durability.to_string(),
