@@ -128,6 +128,22 @@ fn records_are_erased_on_request() {
 }
 
 #[test]
+fn an_offset_deletes_no_records_of_several_partitions() {
+    let (_dir, data) = with_topic("orders --partitions 2");
+    for partition in 0..2 {
+        feed(
+            &data,
+            &format!("produce orders --partition {partition}"),
+            "a\nb\n",
+        )
+        .ok();
+    }
+    let refused = run(&data, "topic delete-records orders --before 1");
+    assert_eq!(refused.code, Some(2));
+    assert_eq!(run(&data, "consume orders").ok().lines().count(), 4);
+}
+
+#[test]
 fn a_shorter_retention_is_applied_at_once() {
     let dir = TempDir::new();
     let earlier = SystemTime::now() - Duration::from_secs(60);

@@ -28,10 +28,7 @@ pub const BAD_VALUE: Advice = Advice(
     2,
     "see which names and values are allowed with `annals topic create --help`",
 );
-pub const OFFSET_OF_MANY: Advice = Advice(
-    2,
-    "name the partition with --partition N, or use earliest, latest or a time",
-);
+pub const OFFSET_OF_MANY: Advice = Advice(2, "name the partition with --partition N");
 pub const NO_DATA: Advice = Advice(
     1,
     "check the path, or create a topic there with `annals topic create`",

@@ -1,7 +1,7 @@
 //! `annals topic`: create, list, describe, alter and delete topics.
 
 use super::DataDirectory;
-use super::consume::same_topic;
+use super::consume::{check_position, same_topic};
 use super::failure::{Failure, Failures, OF_PROCESS, Outcome, forcible, warn};
 use super::input::Confirmation;
 use super::output::{Listing, Output, cell, count_bar};
@@ -10,7 +10,8 @@ use super::values::{
     show_exact_bytes,
 };
 use annals::{
-    Broker, Compaction, ErrorKind, FlatOptions, Retention, TimestampSource, Topic, TopicOptions,
+    Broker, Compaction, ErrorKind, FlatOptions, Retention, StartAt, TimestampSource, Topic,
+    TopicOptions,
 };
 use clap::{Args, Subcommand, ValueEnum};
 use serde::{Serialize, Serializer};
@@ -98,7 +99,7 @@ On a terminal, the command asks before it deletes.")]
         /// Only this partition [default: each one].
         #[arg(long, value_name = "N")]
         partition: Option<u32>,
-        /// Delete the records before this offset.
+        /// Delete the records before this offset. If the topic has several partitions, name one.
         #[arg(long, value_name = "OFFSET", required_unless_present = "all")]
         before: Option<u64>,
         /// Delete all records.
@@ -328,6 +329,10 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
             let viewer = data.read()?;
             data.check_is_data(&viewer)?;
             let topic = user_topic(&viewer, name)?;
+            if let (Some(before), None) = (before, partition) {
+                let partition_count = topic.partition_count() as usize;
+                check_position(StartAt::Offset(*before), &topic, partition_count)?;
+            }
             let which = before.map_or("all records".to_owned(), |before| {
                 format!("the records before offset {before}")
             });
@@ -371,9 +376,7 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
 fn delete_records(topic: &Topic, partition: Option<u32>, before: Option<u64>) -> Outcome<u64> {
     let numbers = partition.map_or(0..=topic.partition_count() - 1, |only| only..=only);
     let logs = numbers.map(|number| topic.partition(number));
-    let mut logs = logs.collect::<annals::Result<Vec<_>>>()?;
-    // The shortest comes first, so that nothing is deleted if the offset is beyond the end of any.
-    logs.sort_by_key(annals::Partition::log_end_offset);
+    let logs = logs.collect::<annals::Result<Vec<_>>>()?;
     let mut count = 0;
     for log in logs {
         let start = log.log_start_offset();
