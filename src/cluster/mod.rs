@@ -24,6 +24,7 @@
 //     description   what `Cluster::describe` returns
 //     state/        the replicated state: plain data, no disk
 //     types         openraft's types, and the runtime
+//     sim_runtime   the runtime of the unit tests, on which time is simulated
 //     command       proposals, and the outcomes of commands
 //     codec         the encoding: CBOR through serde
 //     transport/    frames from one broker to another
@@ -46,6 +47,8 @@ mod router;
 mod rpc;
 mod shard;
 mod shards;
+#[cfg(test)]
+mod sim_runtime;
 mod state;
 #[cfg(test)]
 mod tests;

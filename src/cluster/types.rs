@@ -314,12 +314,12 @@ impl Mirror for TransferLeaderRequest<Types> {
 #[cfg(test)]
 openraft::declare_raft_types!(
     pub(crate) Types: D = Proposal, R = (), Node = BrokerInfo,
-    AsyncRuntime = crate::cluster::tests::runtime::Runtime
+    AsyncRuntime = crate::cluster::sim_runtime::Runtime
 );
 
 /// In the simulation, work on the disk takes a random time.
 #[cfg(test)]
 pub(crate) async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    crate::cluster::tests::runtime::nap(300).await;
+    crate::cluster::sim_runtime::nap(300).await;
     work()
 }

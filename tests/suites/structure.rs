@@ -64,6 +64,7 @@ const CLUSTER_MODULES: &[&str] = &[
     "state/groups",
     "state/shard",
     "types",
+    "sim_runtime",
     "command",
     "codec",
     "transport/tcp",

@@ -4,7 +4,6 @@
 #[path = "../../../tests/support/history.rs"]
 mod history;
 mod renewal;
-pub(super) mod runtime;
 mod simulation;
 mod storage;
 mod wire;

@@ -6,7 +6,7 @@ use crate::cluster::proposals::ProposalQueue;
 use crate::cluster::raft::hard_state::{CheckpointFile, HardStateFile};
 use crate::cluster::raft::log_store::Journal;
 use crate::cluster::raft::state_machine::StateMachine;
-use crate::cluster::tests::runtime::Runtime;
+use crate::cluster::sim_runtime::Runtime;
 use crate::cluster::types::{LEVEL, Types};
 use crate::disk::SimDisk;
 use crate::partition::PartitionOptions;

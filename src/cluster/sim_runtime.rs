@@ -305,7 +305,7 @@ impl Add<Duration> for Instant {
     type Output = Self;
 
     fn add(self, duration: Duration) -> Self {
-        openraft::Instant::checked_add(&self, duration).unwrap()
+        openraft::Instant::checked_add(&self, duration).expect("the time is in range")
     }
 }
 
@@ -313,7 +313,7 @@ impl Sub<Duration> for Instant {
     type Output = Self;
 
     fn sub(self, duration: Duration) -> Self {
-        openraft::Instant::checked_sub(&self, duration).unwrap()
+        openraft::Instant::checked_sub(&self, duration).expect("the time is in range")
     }
 }
 
