@@ -11,6 +11,7 @@
 //!     join and poll a group, commit   Group, OffsetLog
 //! ```
 
+mod journal;
 mod replicated;
 mod retention;
 mod safeguards;
@@ -309,6 +310,10 @@ impl BrokerOptions {
             closed: Watermark::default(),
         });
         let broker = Broker { inner };
+        // In a cluster, the log of a shard does the same for its partitions.
+        if self.peers.is_none() {
+            broker.open_journal()?;
+        }
         let unread = UnreadRecords::new(Arc::downgrade(&broker.inner), broker.upkeep().clone());
         let on_deletion =
             move |partition: &TopicPartition, offsets| unread.note(partition, offsets);
@@ -470,7 +475,8 @@ impl Broker {
     /// - `Locked`: another process or another handle has the directory open. This waits a second for the background thread of a broker that
     ///   was just dropped.
     /// - `InvalidInput`: the directory is a single partition or a topic, or belongs to a broker of a cluster.
-    /// - `Corrupt`: the directory is a [backup](Self::backup) that was not finished.
+    /// - `Corrupt`: the directory is a [backup](Self::backup) that was not finished, or the journal
+    ///   that a crash has left is damaged. The message says what to do.
     /// - `ReadOnly`: this user may not write there.
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
         BrokerOptions::new().open(path)
@@ -953,6 +959,7 @@ impl Broker {
             .chain(&offsets)
             .map(Topic::close)
             .fold(left, Result::and);
+        self.close_journal();
         inner.shared.lock.iter().for_each(Lock::release);
         self.monitor().send_events();
         result

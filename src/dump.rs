@@ -18,6 +18,7 @@
 //! ```
 
 use crate::disk::{Directory, File, RealDirectory};
+use crate::log::journal::{self, FileName};
 use crate::log::state::{self, State, Synced};
 use crate::record::{BatchProducer, BatchRef, Compression, Outcome, RecordRef};
 use crate::segment::{self, Frame, Frames, HEADER_LEN, Name, Segment};
@@ -70,7 +71,7 @@ impl fmt::Display for Part {
 
 /// Calls `show` with each part of the file at `path`.
 ///
-/// The file is a segment, or the file `state` of a partition.
+/// The file is a segment, the file `state` of a partition, or a journal file of a broker.
 ///
 /// Nothing is locked or changed. If a process writes to the file, the last part may be incomplete.
 ///
@@ -101,7 +102,11 @@ pub fn dump(path: impl AsRef<Path>, detail: Detail, show: &mut dyn FnMut(Part)) 
         return Err(other());
     };
     let name = name.to_string_lossy();
-    let file = RealDirectory::open(parent)?.open_read_only(&name)?;
+    let directory = RealDirectory::open(parent)?;
+    if let Some(name) = FileName::parse(&name) {
+        return dump_journal(&directory, name, show);
+    }
+    let file = directory.open_read_only(&name)?;
     let mut start = [0; 24];
     file.read_at(&mut start, 0)?;
     let segment_name = Name::parse(&name);
@@ -137,6 +142,30 @@ fn damage(position: impl Into<u64>, why: impl fmt::Display) -> Part {
         text: format!("damage why=\"{why}\""),
         is_damage: true,
     }
+}
+
+fn dump_journal(
+    directory: &dyn Directory,
+    name: FileName,
+    show: &mut dyn FnMut(Part),
+) -> Result<()> {
+    let damaged_at = journal::file::read(directory, name, &mut |entry| {
+        let (id, place) = (entry.key.id, entry.place);
+        let text = format!(
+            "entry topic={} partition={} sequence={} start={} end={} next_offset={}",
+            id.topic.escape_debug(),
+            id.partition,
+            place.mark.sequence,
+            place.start,
+            place.mark.end,
+            place.mark.next_offset
+        );
+        show(part(entry.position as u64, text));
+    })?;
+    if let Some(position) = damaged_at {
+        show(damage(position as u64, "there is no good group"));
+    }
+    Ok(())
 }
 
 fn dump_segment(

@@ -19,6 +19,7 @@ pub(crate) use name::check_name;
 use crate::disk::Directory;
 use crate::error::{Reason, unless};
 use crate::health::Activity;
+use crate::log::journal::PartitionKey;
 use crate::log::{Shared, belongs_to_annals, is_internal_name};
 use crate::partition::Partition;
 use crate::record::TopicPartition;
@@ -265,6 +266,8 @@ impl Topic {
     /// # Errors
     /// - `NotFound`: the topic has no such partition, or was deleted.
     /// - `Corrupt`: the partition is damaged. All others can be used.
+    /// - `ReadOnly`: this broker only reads, and a power cut has left the last records of the
+    ///   partition in the journal. Open the broker for writing once.
     /// - `Closed`: the broker was closed.
     /// - `Unavailable`: the records are still being copied. Call it again.
     pub fn partition(&self, partition: u32) -> Result<Partition> {
@@ -315,8 +318,16 @@ impl Topic {
                 replicated::finish_renewal(&*inner.directory, partition)?;
             }
             let directory = inner.directory.open_directory(&partition.to_string())?;
+            let key = PartitionKey {
+                topic_id: inner.id,
+                id: id.clone(),
+            };
+            inner.shared.replay_journal(&key, &directory)?;
             let opened =
                 Partition::open_shared(directory, id.clone(), self.options(), &inner.shared)?;
+            if let Some(journal) = inner.shared.journal.get() {
+                journal.admit(opened.log(), key);
+            }
             if opened.is_read_only() {
                 let (directory, id) = (inner.directory.clone(), inner.id);
                 opened.follow_topic(move || has_id(&*directory, id));
@@ -451,6 +462,14 @@ impl Topic {
                 .health()
                 .failed_once(Activity::Deletion, &error);
             self.inner.shared.add_left_over(bytes);
+        }
+        // If the deletion is not durable, the topic may come back, and then needs its entries.
+        if synced.is_ok()
+            && let Some(journal) = self.inner.shared.journal.get()
+            && let Err(error) = journal.store.erase_topic(name, self.inner.id)
+        {
+            let health = self.inner.shared.health();
+            health.failed_once(Activity::Deletion, &error);
         }
         synced
     }

@@ -3,7 +3,7 @@
 
 mod support;
 
-use annals::{Partition, Record, Timestamp};
+use annals::{Broker, Maintenance, Partition, Record, Timestamp, TopicOptions};
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::Range;
@@ -183,4 +183,54 @@ fn the_page_describes_the_files() {
     assert_eq!((first[1], first[2]), (10, u64::MAX));
     let last = marks.iter().max_by_key(|mark| mark[0]).unwrap();
     assert_eq!((last[1], last[3], last[4]), (6, 600, 299));
+}
+
+#[test]
+fn the_page_is_enough_to_read_a_journal() -> annals::Result<()> {
+    let directory = TempDir::new();
+    let options = Broker::options().maintenance(Maintenance::Manual);
+    let broker = options.open(&directory)?;
+    let topic = broker.create_topic("orders", TopicOptions::new().partitions(2))?;
+    drop(topic.partition(0)?.append([Record::new("a")]));
+    topic.partition(1)?.append([Record::new("b")]).wait()?;
+
+    let root = annals::disk::RealDirectory::open(&directory)?;
+    let name = support::journal_files(&root).remove(0);
+    let bytes = fs::read(directory.join(&name))?;
+    let (group, entry) = (
+        Table::behind("\n## The journal\n"),
+        Table::behind("\n### An entry of the journal\n"),
+    );
+    assert_eq!(group.bytes("magic", &bytes), b"annaljnl");
+    assert_eq!(group.number("version", &bytes), 1);
+    assert_eq!(group.number("position", &bytes), 0);
+    assert_eq!(
+        name,
+        format!("~journal-{:016x}", group.number("file", &bytes))
+    );
+    let bytes = &bytes[..group.number("length", &bytes) as usize];
+    let checked = &bytes[group.0["checksum"].end..];
+    assert_eq!(group.number("checksum", bytes), hash(checked));
+
+    let mut rest = &bytes[group.len()..];
+    for partition in [1, 0] {
+        let number = |field| entry.number(field, rest);
+        assert_eq!(entry.bytes("topic id", rest), topic.id().to_le_bytes());
+        let fields = [
+            "partition",
+            "truncations",
+            "sequence",
+            "next offset",
+            "last batch",
+        ];
+        assert_eq!(fields.map(number), [partition, 0, 1, 1, 48]);
+        let segment = fs::read(directory.join(format!("orders/{partition}/new-1")))?;
+        let salt = Table::behind("\n### The header\n").number("salt", &segment);
+        assert_eq!((number("salt"), number("name length")), (salt, 6));
+        let copied = &segment[number("start") as usize..number("end") as usize];
+        let after_fields = rest[entry.len()..].strip_prefix(b"orders").unwrap();
+        rest = after_fields.strip_prefix(copied).unwrap();
+    }
+    assert!(rest.is_empty());
+    broker.close()
 }

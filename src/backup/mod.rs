@@ -19,6 +19,7 @@ use crate::broker::{Broker, UNFINISHED_BACKUP};
 use crate::disk::{Directory, RealDirectory};
 use crate::error::unless;
 use crate::group::offsets::OFFSETS_TOPIC;
+use crate::log::journal::FileName;
 use crate::record::TopicPartition;
 use crate::schedule::{self, Maintenance};
 use crate::settings::TopicOptions;
@@ -101,6 +102,7 @@ impl Broker {
     /// - `Corrupt`: what has to be copied is damaged.
     /// - `Conflict`: the broker has deleted or truncated records faster than they could be copied.
     /// - `Unsupported`: the broker belongs to a cluster.
+    /// - `ReadOnly`: a power cut has left records in the journal. Open the broker for writing once.
     /// - `NoSpace`, `TooManyFiles`, `ReadOnly`, `Io`: a file cannot be read or written.
     /// - `Closed`: the broker was closed.
     #[doc(alias = "snapshot")]
@@ -117,6 +119,8 @@ impl Broker {
         let source = self.directory_for_backup()?;
         // Before the lock, which creates a file.
         ensure_empty_or_backup(&*directory)?;
+        // The backup copies only the files of the partitions.
+        self.ensure_journal_is_replayed()?;
         let _lock = schedule::lock(&*directory, Maintenance::Background)?;
         let mut backup = Backup::begin(source, directory)?;
         if let Err(error) = retry(|| backup.stage()) {
@@ -175,6 +179,15 @@ impl Backup {
     fn begin(source: Arc<dyn Directory>, target: Arc<dyn Directory>) -> Result<Self> {
         let names = target.names()?;
         let has = |file: &str| names.iter().any(|name| name == file);
+        if names.iter().any(|name| FileName::parse(name).is_some()) {
+            // Its entries would later be written over the batches of the new backup.
+            bail!(
+                AlreadyExists,
+                "{} was written to since the last backup, and its journal has records that a new \
+                 backup would delete. Remove the directory, or choose another one",
+                target.path().display()
+            );
+        }
         let mut backup = Self {
             source,
             target: target.clone(),

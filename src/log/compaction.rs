@@ -271,6 +271,10 @@ impl Pass {
         let (begun_at, deleted_to) = (log.time(), log.bounds.start());
         if let Some(offset) = required {
             complete_segment_of(log, offset)?;
+            // The segments must not keep their records because of this. The journal tries it again.
+            if let Err(error) = log.erase_from_journal() {
+                log.health.failed_once(Activity::Deletion, &error);
+            }
         }
         let pass = Self {
             log: log.this.clone(),

@@ -12,6 +12,7 @@
 //! | the active segment | [`Writer`], and `Preallocator` for the space after its last batch |
 //! | the file `state`, renames and removals | [`UpkeepGuard`] |
 //! | threads that wait for a sync | [`SyncWaiters`] |
+//! | the bytes that a sync of several logs has made durable | [`journal::Journal`] |
 //! | open, stopped or closed | [`Monitor`] |
 //! | errors that no caller has seen | [`UnreportedErrors`] |
 //! | reading while another process writes | [`Follower`] |
@@ -23,19 +24,22 @@
 //!
 //! ```text
 //! 1  Shared::freeing, Shared::compaction   never both; one thread frees space, one compacts
+//!    Store::retiring                       files of the journal are removed
 //! 2  Log::upkeep                           all slow work
+//!    Store::active                         a group is written to the journal
 //! 3  Bounds::truncations                   shared by readers, exclusive for a truncation
 //! 4  Reader::cursor                        other threads only try to lock it
 //! 5  Log::writer                           an append; sealing the active segment
 //! 6  SegmentSet                            held while a file is opened or replaced
 //! 7  SyncWaiters, History, LiveSettings, UnreportedErrors, Monitor, the waiters of Bounds, the
-//!    locks inside a Segment, and the lists and the random numbers of Shared
+//!    locks inside a Segment, the lists of the Journal, and the lists and the random numbers of
+//!    Shared
 //! ```
 //!
 //! The locks of level 7 are held briefly, and no lock of the levels above is awaited under them. A
 //! thread that holds a lock of one log never waits for level 2 or 3 of another log: to close that
-//! log's files, it only tries its upkeep lock. Wakers run user code, so they are called when no
-//! lock of the log is held.
+//! log's files, or to copy its bytes to the journal, it only tries its upkeep lock. Wakers run user
+//! code, so they are called when no lock of the log is held.
 
 mod bounds;
 mod budget;
@@ -43,6 +47,7 @@ mod clock;
 mod compaction;
 mod fetch;
 mod follow;
+pub(crate) mod journal;
 mod lag;
 pub(crate) mod lookup;
 mod reader;
@@ -86,7 +91,7 @@ use segments::{Extent, SegmentFacts, SegmentSet};
 use settings::LiveSettings;
 use state::StateFile;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 use std::time::Duration;
 use sync::SyncWaiters;
@@ -113,6 +118,8 @@ pub(crate) struct Log {
     writer: Mutex<Writer>,
     upkeep: Mutex<Upkeep>,
     sync_waiters: SyncWaiters,
+    /// Present if the log can share its syncs with the other logs of a broker.
+    journal: OnceLock<journal::Member>,
     timer: MaintenanceTimer,
     pub(crate) health: Arc<Monitor>,
     pub(crate) unreported: UnreportedErrors,
@@ -151,6 +158,7 @@ impl Log {
             writer: Mutex::new(Writer::new(clock)),
             upkeep: Mutex::new(Upkeep::new(state, clock.at(now))),
             sync_waiters: SyncWaiters::default(),
+            journal: OnceLock::new(),
             timer: MaintenanceTimer::new(now),
             health: shared.health().for_partition(&id),
             unreported: UnreportedErrors::default(),
@@ -278,6 +286,11 @@ impl Log {
         self.shared.check_writable()?;
         let mut upkeep = self.lock_upkeep();
         self.ensure_readable()?;
+        if let Some(member) = self.journal.get() {
+            // A failed sync may have taken bytes from the segment that were durable in the journal.
+            let replayed = self.shared.with_files(|| member.replay(self));
+            replayed.map_err(|error| self.fail(error))?;
+        }
         let old_end = self.bounds.end();
         let exclusive = upkeep.restart(|state| {
             *state = StateFile::read(self.directory.clone())?;
@@ -441,6 +454,9 @@ impl Log {
         if let Some(delay) = delay {
             self.note_use();
             self.schedule(delay);
+            if let Some(member) = self.journal.get() {
+                member.enlist(self);
+            }
         }
     }
 
@@ -482,10 +498,26 @@ impl Log {
         upkeep.complete_full_segments()
     }
 
+    /// Tries to make the records before `offset` durable by a sync that other logs share. Returns
+    /// `false` if the log has to sync its own files.
+    fn sync_through_journal(&self, offset: u64) -> bool {
+        let member = self.journal.get();
+        member.is_some_and(|member| member.sync(self, offset))
+    }
+
+    /// Removes the copies of this log's records from the journal. The caller must not hold a lock of
+    /// any log.
+    fn erase_from_journal(&self) -> Result<()> {
+        self.journal.get().map_or(Ok(()), journal::Member::erase)
+    }
+
     /// Blocks until the records before `offset` are durable. One thread syncs for all that wait.
     fn block_until_durable(&self, offset: u64) -> Result<()> {
         while self.bounds.durable() < offset {
             self.shared.check_writable()?;
+            if self.sync_through_journal(offset) {
+                break;
+            }
             let try_lock = || self.try_lock_upkeep();
             let Some(mut upkeep) = self.sync_waiters.lock_or_sleep(offset, try_lock) else {
                 continue;
@@ -619,6 +651,7 @@ impl Log {
                 "offset {before} is beyond the end of the log, {end}"
             );
         }
+        let first_file = self.segments.first_base_offset();
         // Only durable records can be deleted.
         upkeep.sync()?;
         if before == end {
@@ -630,6 +663,13 @@ impl Log {
         if self.settings.get().compaction_lag().is_some() {
             // Some of the records may remain in the first file, and now have a deadline.
             self.schedule(SYNC_DELAY);
+        }
+        drop(upkeep);
+        if self.segments.first_base_offset() != first_file
+            && let Err(error) = self.erase_from_journal()
+        {
+            // The records are deleted, and the journal removes its file when it can.
+            self.health.failed_once(Activity::Deletion, &error);
         }
         Ok(self.bounds.start())
     }
@@ -647,6 +687,7 @@ impl Log {
         let compacted = compaction::compact_now(self);
         self.health.observe(Activity::Compaction, &compacted);
         compacted?;
+        self.erase_from_journal()?;
         self.health.ensure_working(&[Activity::Deletion])
     }
 
@@ -969,8 +1010,15 @@ impl Log {
             self.shared.files.recover();
             return Ok(None);
         }
+        self.shared.check_writable()?;
+        let is_durable = self.sync_through_journal(self.bounds.end());
         let mut upkeep = self.lock_upkeep_for_write()?;
-        let synced = upkeep.sync();
+        // The journal asks for the sync of the file later. Newer records have their own schedule.
+        let synced = if is_durable && self.writer.lock().relies_on_journal(self) {
+            Ok(())
+        } else {
+            upkeep.sync()
+        };
         self.health.observe(Activity::Write, &synced);
         synced?;
         upkeep.complete_full_segments()?;
@@ -1005,6 +1053,9 @@ impl Log {
 
 impl DurableLog for Log {
     fn wait_durable(&self, records: &Appended, waker: Option<&Waker>) -> Result<bool> {
+        if let Some(member) = self.journal.get() {
+            member.note_awaited();
+        }
         let has_thread = self.shared.schedule.maintenance == Maintenance::Background;
         let (Some(waker), true) = (waker, has_thread) else {
             let synced = self.block_until_durable(records.next_offset);
@@ -1057,6 +1108,10 @@ impl Drop for Log {
     fn drop(&mut self) {
         if !self.upkeep.get_mut().is_abandoned {
             self.shared.keep_counting(self);
+            // In a forked child, the locks of the journal may be held for ever.
+            if let (Some(member), Ok(())) = (self.journal.get(), self.shared.check_writable()) {
+                member.note_dropped(self);
+            }
         }
         self.writer.get_mut().close(&self.shared);
     }

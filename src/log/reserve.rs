@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// The largest step for a log that grows slowly. A sync writes all of a large page, so durable
 /// appends are faster with small steps.
-const SLOW_STEP_MAX: u32 = 32 << 10;
+pub(super) const SLOW_STEP_MAX: u32 = 32 << 10;
 /// A log that needs the next step within this time grows fast, and gets large steps.
 const FAST_GROWTH: Duration = Duration::from_millis(20);
 /// The background thread keeps this much space ready for a log that grows fast, so that appends

@@ -8,6 +8,7 @@ use crate::disk::{Directory, Lock, WriteMode};
 use crate::health::Monitor;
 use crate::log::budget::{Blocked, FileBudget, SpaceBudget, UnsyncedBudget};
 use crate::log::compaction::Pass;
+use crate::log::journal::{Journal, JournalView, PartitionKey};
 use crate::log::reader::Cursor;
 use crate::log::{Log, SYNC_DELAY, retention};
 use crate::record::TopicPartition;
@@ -81,6 +82,10 @@ pub(crate) struct Shared {
     pub(super) space: SpaceBudget,
     /// Changes go through this if there are other brokers. It is set before a topic opens a log.
     pub(crate) replication: OnceLock<Arc<dyn Replication>>,
+    /// Present if these logs are written by a broker without a cluster.
+    pub(crate) journal: OnceLock<Arc<Journal>>,
+    /// Present if this process only reads the logs of a broker.
+    pub(crate) journal_view: OnceLock<JournalView>,
     /// Called with the offsets that a log has deleted, while its locks are held.
     pub(crate) on_deletion: OnceLock<OnDeletion>,
     /// The directory with the shards, if this process only reads and the writer is in a cluster.
@@ -121,6 +126,8 @@ impl Shared {
             unsynced: UnsyncedBudget::new(limits.unsynced_bytes_max),
             space: SpaceBudget::new(limits.disk_bytes_max),
             replication: OnceLock::new(),
+            journal: OnceLock::new(),
+            journal_view: OnceLock::new(),
             on_deletion: OnceLock::new(),
             viewed_cluster: OnceLock::new(),
             compaction: Mutex::default(),
@@ -146,6 +153,20 @@ impl Shared {
         match &self.lock {
             Some(lock) => lock.check(),
             None => Err(error!(ReadOnly, "this was opened for reading only")),
+        }
+    }
+
+    /// Makes sure that the `directory` of a partition has what the journal has for it. This comes
+    /// before the log is opened.
+    pub(crate) fn replay_journal(
+        &self,
+        key: &PartitionKey,
+        directory: &Arc<dyn Directory>,
+    ) -> Result<()> {
+        match (self.journal.get(), self.journal_view.get()) {
+            (Some(journal), _) => journal.store.replay(key, directory),
+            (_, Some(view)) => view.ensure_replayed(key, directory),
+            _ => Ok(()),
         }
     }
 
@@ -257,10 +278,20 @@ impl Shared {
     /// Measures all files, and deletes the oldest segment if `bytes` more do not fit.
     fn free_space(&self, bytes: u64) -> Result<()> {
         let _freeing = self.freeing.lock();
-        self.space
-            .correct(|| self.logs().iter().map(|log| log.settled_disk_bytes()).sum());
+        let journal = self.journal.get().map(|journal| &journal.store);
+        let journal_bytes = || journal.map_or(0, |journal| journal.disk_bytes());
+        let logs_bytes = || {
+            self.logs()
+                .iter()
+                .map(|log| log.settled_disk_bytes())
+                .sum::<u64>()
+        };
+        self.space.correct(|| logs_bytes() + journal_bytes());
         let bytes_max = self.limits.disk_bytes_max;
         if self.space.has_room_for(bytes) || bytes <= bytes_max && self.delete_oldest() {
+            return Ok(());
+        }
+        if journal_bytes() > 0 && journal.is_some_and(|journal| journal.give_space_back().is_ok()) {
             return Ok(());
         }
         // Compaction may make room, also in logs that are not in use.

@@ -80,16 +80,34 @@ impl SyncWaiters {
     }
 }
 
-/// The batches that one sync brings to the disk. Appends go on while it runs.
-pub(super) struct PendingSync<'a> {
-    pub(super) log: &'a Log,
-    /// The segments that are not complete, in order. There is at least one.
-    pub(super) tails: Vec<Arc<Segment>>,
-    /// The end of the batches.
+/// The end of the batches that a sync makes durable, whether it syncs their file or the journal.
+pub(super) struct SyncPoint {
     pub(super) mark: Mark,
     pub(super) mark_file: Option<Arc<dyn File>>,
     /// The time of the log's clock, and the time of day.
     pub(super) times: (u32, Timestamp),
+}
+
+impl SyncPoint {
+    /// Writes the mark and advances the durable end, after the sync has succeeded.
+    pub(super) fn publish(&mut self, log: &Log, state: &mut StateFile) {
+        // Appends note their use only once between two syncs.
+        log.note_use();
+        let (time, time_of_day) = self.times;
+        let marked = state.write_mark(self.mark_file.take(), self.mark, time, time_of_day);
+        log.health.observe(Activity::Metadata, &marked);
+        // There were new records to sync, so appends work.
+        log.health.succeeded(Activity::Append);
+        log.bounds.advance_durable(self.mark.next_offset);
+    }
+}
+
+/// The batches that one sync of the log's own files brings to the disk. Appends go on while it runs.
+pub(super) struct PendingSync<'a> {
+    pub(super) log: &'a Log,
+    /// The segments that are not complete, in order. There is at least one.
+    pub(super) tails: Vec<Arc<Segment>>,
+    pub(super) point: SyncPoint,
     /// This sync's part of the `UnsyncedBudget`. It is released on a drop at the latest, so also
     /// after a panic in a user's [`File`].
     pub(super) bytes: u64,
@@ -98,10 +116,12 @@ pub(super) struct PendingSync<'a> {
 impl PendingSync<'_> {
     /// Syncs the segments, writes the mark, and advances the durable end. A failure stops the log.
     pub(super) fn run(mut self, state: &mut StateFile) -> Result<()> {
-        let (log, mark) = (self.log, self.mark);
-        // A file from an older backup may have a mark, and still its first name. Only a sync
-        // renames it, and `seal_and_close` waits for that.
+        let (log, mark) = (self.log, self.point.mark);
+        let active = self.tails.last().expect("a sync has a segment").clone();
+        // A mark may stand for a sync of the journal. And a file from an older backup may have a
+        // mark, and still its first name. Only a sync renames it, and `seal_and_close` waits for that.
         let is_synced = state.synced.is_some_and(|synced| synced.mark == mark)
+            && active.synced() == active.durable()
             && self.tails.iter().all(|tail| tail.was_synced());
         if is_synced {
             return Ok(());
@@ -109,19 +129,14 @@ impl PendingSync<'_> {
         let synced = log.health.time_sync(|| self.sync_segments());
         log.shared.unsynced.release(std::mem::take(&mut self.bytes));
         synced.map_err(|error| log.fail(error))?;
-        // Appends note their use only once between two syncs.
-        log.note_use();
-        let (active, full) = self.tails.split_last().expect("a sync has a segment");
-        for segment in full {
+        for segment in &self.tails[..self.tails.len() - 1] {
             segment.set_synced(segment.end());
         }
         active.set_synced(mark.end);
-        let (time, time_of_day) = self.times;
-        let marked = state.write_mark(self.mark_file.take(), mark, time, time_of_day);
-        log.health.observe(Activity::Metadata, &marked);
-        // There were new records to sync, so appends work.
-        log.health.succeeded(Activity::Append);
-        log.bounds.advance_durable(mark.next_offset);
+        self.point.publish(log, state);
+        if let Some(member) = log.journal.get() {
+            member.note_synced(log);
+        }
         Ok(())
     }
 

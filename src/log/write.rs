@@ -5,14 +5,16 @@
 use crate::disk::File;
 use crate::log::budget::{Blocked, FileBudget};
 use crate::log::clock::LogClock;
+use crate::log::journal::ENTRY_LEN_MAX;
 use crate::log::reserve::{Growth, Preallocator};
 use crate::log::shared::{OPEN_ATTEMPTS_MAX, Shared};
 use crate::log::state::{self, StateFile};
-use crate::log::sync::PendingSync;
+use crate::log::sync::{PendingSync, SyncPoint};
 use crate::log::{Log, SYNC_DELAY};
 use crate::record::Timestamp;
 use crate::segment::{HEADER_LEN, Mark, Segment};
 use crate::{Error, ErrorKind, Result};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -325,8 +327,8 @@ impl Writer {
         self.space.set_reserved(end.min(log.segment_bytes_max()));
     }
 
-    /// Hands everything that was appended over to a sync. Returns `None` if the log is idle.
-    pub(super) fn begin_sync<'a>(&mut self, log: &'a Log) -> Option<PendingSync<'a>> {
+    /// The end of everything that was appended, for a sync. Returns `None` if the log is idle.
+    pub(super) fn sync_point(&mut self, log: &Log) -> Option<SyncPoint> {
         let active = self.tails.last()?;
         let mark = Mark {
             sequence: active.sequence,
@@ -336,15 +338,44 @@ impl Writer {
             max_timestamp: active.max_timestamp(),
         };
         self.sync_delay = Some(SYNC_DELAY);
+        Some(SyncPoint {
+            mark,
+            times: self.clock.note(&log.shared.schedule.clock),
+            mark_file: self.state_handles.for_mark(log),
+        })
+    }
+
+    /// Hands everything that was appended over to a sync of the log's own files. Returns `None` if
+    /// the log is idle.
+    pub(super) fn begin_sync<'a>(&mut self, log: &'a Log) -> Option<PendingSync<'a>> {
+        let point = self.sync_point(log)?;
         self.space.expect_sync(self.unsynced_bytes);
         Some(PendingSync {
             log,
-            mark,
-            times: self.clock.note(&log.shared.schedule.clock),
+            point,
             tails: self.tails.clone(),
-            mark_file: self.state_handles.for_mark(log),
             bytes: std::mem::take(&mut self.unsynced_bytes),
         })
+    }
+
+    /// The bytes of the active segment that are not durable, if the journal can take them. `None`:
+    /// the log has to sync its own files.
+    pub(super) fn journal_range(&self, log: &Log) -> Option<Range<u32>> {
+        let [active] = &self.tails[..] else {
+            return None;
+        };
+        // A replay can create a file only if it need not fit to others.
+        let has_file = active.was_synced() || active.base_offset == 0;
+        let positions = active.durable()..self.position;
+        let is_worthwhile = positions.len() <= ENTRY_LEN_MAX as usize
+            && !log.shared.unsynced.wants_sync(self.unsynced_bytes);
+        (has_file && is_worthwhile && !active.has_found_batches()).then_some(positions)
+    }
+
+    /// Whether the log has bytes that are durable only in the journal, and can leave it at that.
+    pub(super) fn relies_on_journal(&self, log: &Log) -> bool {
+        let positions = self.journal_range(log);
+        positions.is_some_and(|positions| positions.start > self.tails[0].synced())
     }
 
     /// Returns the unsynced bytes to the budget, because no sync will do that.
@@ -421,6 +452,9 @@ impl StateHandles {
 
     /// A handle for the next mark. Opening the file each time takes a twentieth of a fast sync.
     fn for_mark(&mut self, log: &Log) -> Option<Arc<dyn File>> {
+        if self.created.is_some() {
+            return self.created.clone();
+        }
         let files = &log.shared.files;
         if !files.has_spare() {
             return self.for_marks.take().inspect(|_| files.release(1));

@@ -145,7 +145,8 @@ impl Partition {
     ///
     /// # Errors
     /// `NotFound` if there is no such directory, `InvalidInput` if it is a broker or a topic.
-    /// `Unsupported` if another version of annals has written the files.
+    /// `Unsupported` if another version of annals has written the files. `ReadOnly` if a power cut
+    /// has left its last records in the journal of its broker: open the broker for writing once.
     pub fn open_read_only(path: impl AsRef<Path>) -> Result<Self> {
         Self::options().open_read_only(path)
     }
@@ -708,6 +709,7 @@ impl Partition {
     /// - `AlreadyExists`: there are files in the directory `to`. It must be new or empty.
     /// - `Locked`: another process or another handle has one of them open for writing.
     /// - `NotFound`: there is no directory `from`.
+    /// - `ReadOnly`: a power cut has left its last records in the journal of its broker.
     /// - `Io`, `NoSpace`: the copy is not complete, and cannot be opened.
     pub fn repair(from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<Vec<Range<u64>>> {
         Self::repair_with_progress(from, to, |_| {})
@@ -724,11 +726,9 @@ impl Partition {
         to: impl AsRef<Path>,
         mut progress: impl FnMut(u64),
     ) -> Result<Vec<Range<u64>>> {
-        repair::repair(
-            Arc::new(RealDirectory::open(from)?),
-            Arc::new(RealDirectory::create(to)?),
-            &mut progress,
-        )
+        let source: Arc<dyn Directory> = Arc::new(RealDirectory::open(&from)?);
+        options::ensure_journal_is_replayed(from.as_ref(), &source)?;
+        repair::repair(source, Arc::new(RealDirectory::create(to)?), &mut progress)
     }
 
     /// The same on simulated disks.

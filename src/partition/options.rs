@@ -3,6 +3,7 @@
 use crate::Result;
 use crate::clock::Clock;
 use crate::disk::{Directory, Lock, RealDirectory, WriteMode};
+use crate::log::journal::{FileName, JournalView, PartitionKey};
 use crate::log::{Shared, SharedOptions};
 use crate::partition::Partition;
 use crate::receipt::Durability;
@@ -285,7 +286,9 @@ impl PartitionOptions {
     /// # Errors
     /// As for [`Partition::open_read_only`].
     pub fn open_read_only(self, path: impl AsRef<Path>) -> Result<Partition> {
-        self.open_with(Arc::new(RealDirectory::open(path)?), None)
+        let directory: Arc<dyn Directory> = Arc::new(RealDirectory::open(&path)?);
+        ensure_journal_is_replayed(path.as_ref(), &directory)?;
+        self.open_with(directory, None)
     }
 
     /// The same on a simulated disk.
@@ -305,4 +308,30 @@ impl PartitionOptions {
         shared.health().send_events();
         opened
     }
+}
+
+/// Fails if `path` is a partition of a broker, and lacks records that only the journal has.
+pub(super) fn ensure_journal_is_replayed(
+    path: &Path,
+    directory: &Arc<dyn Directory>,
+) -> Result<()> {
+    // The topic may be a link, so the broker is first looked for above the path as it was given.
+    let paths = [std::path::absolute(path), path.canonicalize()];
+    for (broker, key) in paths.iter().flatten().filter_map(|path| find_broker(path)) {
+        let names = broker.names().unwrap_or_default();
+        if names.iter().any(|name| FileName::parse(name).is_some()) {
+            return JournalView::read(Arc::new(broker))?.ensure_replayed(&key, directory);
+        }
+    }
+    Ok(())
+}
+
+/// The directory of the broker, if `path` is a partition of a topic.
+fn find_broker(path: &Path) -> Option<(RealDirectory, PartitionKey)> {
+    let topic = path.parent()?;
+    let (topic_id, _) = TopicOptions::parse(&std::fs::read(topic.join("topic")).ok()?).ok()?;
+    let number: u32 = path.file_name()?.to_str()?.parse().ok()?;
+    let id = (topic.file_name()?.to_str()?, number).into();
+    let broker = RealDirectory::open(topic.parent()?).ok()?;
+    Some((broker, PartitionKey { topic_id, id }))
 }

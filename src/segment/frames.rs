@@ -75,14 +75,14 @@ impl Frame {
     }
 
     /// The length of frame and batch.
-    fn framed_len(self) -> usize {
+    pub(super) fn framed_len(self) -> usize {
         FRAME_LEN.saturating_add(self.len as usize)
     }
 
     /// The batch behind this frame, which stands at the start of `bytes`. `None`: it is damaged, or
     /// a part of it is missing.
     #[inline(always)]
-    fn batch(self, bytes: &[u8]) -> Option<BatchRef<'_>> {
+    pub(super) fn batch(self, bytes: &[u8]) -> Option<BatchRef<'_>> {
         BatchRef::verify(bytes.get(FRAME_LEN..self.framed_len())?)
     }
 }

@@ -120,7 +120,7 @@ pub(crate) struct Segment {
     /// Where the batches of the previous segment end. 0: this is the first segment of the log.
     pub(crate) previous_end: u32,
     /// Different in each file, so that no batch of another file is taken for one of this file.
-    salt: u64,
+    pub(crate) salt: u64,
     /// The last purge that may have removed tombstones from this file, counted from 1. 0: there was
     /// none.
     pub(crate) purge: u32,
@@ -133,6 +133,8 @@ pub(crate) struct Segment {
     next_offset: AtomicU64,
     /// All bytes before this position are on the disk, and all earlier segments as well.
     synced: AtomicU32,
+    /// The bytes from `synced` up to this position are in the journal of the broker.
+    journaled: AtomicU32,
     /// The bytes from `synced` up to this position were found after a crash. They have to be
     /// written again before a sync: after a failed sync, the system may treat pages as clean that
     /// never reached the disk.
@@ -333,6 +335,7 @@ impl Segment {
             end: AtomicU32::new(HEADER_LEN),
             next_offset: AtomicU64::new(u64_at(header, 24)),
             synced: AtomicU32::new(0),
+            journaled: AtomicU32::new(0),
             found_end: AtomicU32::new(0),
             max_timestamp: AtomicI64::new(i64::MIN),
             last_append: AtomicU32::new(0),
@@ -378,6 +381,52 @@ impl Segment {
     /// segments as well.
     pub(crate) fn set_synced(&self, position: u32) {
         self.synced.fetch_max(position, Ordering::Release);
+    }
+
+    /// The position up to which the bytes are on the disk, in this file or in the journal.
+    pub(crate) fn durable(&self) -> u32 {
+        self.synced().max(self.journaled.load(Ordering::Acquire))
+    }
+
+    /// Notes that the journal has all bytes before `position` that are not synced.
+    pub(crate) fn set_journaled(&self, position: u32) {
+        self.journaled.store(position, Ordering::Release);
+    }
+
+    /// Whether batches were found after a crash, which no sync has written again yet.
+    pub(crate) fn has_found_batches(&self) -> bool {
+        self.found_end.load(Ordering::Acquire) > self.synced()
+    }
+
+    /// As [`File::start_sync`].
+    pub(crate) fn start_sync(&self) {
+        self.file.start_sync();
+    }
+
+    /// As [`File::ensure_linked`].
+    pub(crate) fn ensure_linked(&self) -> Result<()> {
+        self.file.ensure_linked()
+    }
+
+    /// Fills `bytes`, which are zeros, from the position `start` on. Returns whether they are a
+    /// series of good batches, after a good header if `start` is 0.
+    pub(crate) fn read_verified(&self, bytes: &mut [u8], start: u32) -> Result<bool> {
+        self.file.read_at(bytes, start.into())?;
+        let mut at = 0;
+        if start == 0 {
+            at = HEADER_LEN as usize;
+            if bytes.len() < at || u32_at(bytes, 44) != crc32fast::hash(&bytes[..44]) {
+                return Ok(false);
+            }
+        }
+        while at < bytes.len() {
+            let frame = Frame::get(&bytes[at..], self, start + at as u32);
+            let Some(frame) = frame.filter(|frame| frame.batch(&bytes[at..]).is_some()) else {
+                return Ok(false);
+            };
+            at = (at + frame.framed_len()).next_multiple_of(FRAME_ALIGN);
+        }
+        Ok(true)
     }
 
     /// When the first batch was appended, by the clock of the log. `None`: there is no batch.

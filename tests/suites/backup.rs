@@ -107,6 +107,7 @@ fn create_topics(broker: &Broker) -> Result<()> {
     broker.create_topic("recent", small().retention(Retention::Bytes(10_000)))?;
     let by_key = Compaction::ByKey(Duration::from_secs(1));
     broker.create_topic("latest", small().compaction(by_key))?;
+    broker.create_topic("shared", small())?;
     broker.create_topic("orders", small()).map(drop)
 }
 
@@ -116,6 +117,8 @@ fn write(broker: &Broker, progress: &Progress) -> Result<()> {
     let billing = billing.assign([("orders", 0)]).build()?;
     for number in (0..).take_while(|_| !progress.is_over.load(SeqCst)) {
         let partition = events.partition_for_key(&key_of(number));
+        // Nobody waits for this, so it shares the next sync, and the backups meet a journal.
+        drop(log(broker, "shared")?.append([Record::new("0")]));
         append(&events.partition(partition)?, number)?;
         for name in ["recent", "latest", "orders"] {
             let log = log(broker, name)?;
@@ -154,6 +157,7 @@ fn check(restored: &Broker, written: u64, committed: u64) -> Result<()> {
         assert!(offsets.end >= written, "{name} lacks records");
         assert!(found.into_iter().eq(offsets), "{name} has other records");
     }
+    assert!(log(restored, "shared")?.log_end_offset() >= written);
     let end = log(restored, "latest")?.log_end_offset();
     assert!(end >= written);
     let latest = numbers(restored, "latest")?;

@@ -1,12 +1,12 @@
 //! Each operation of a workload fails, once or from then on. What was acknowledged before and after
 //! stays, and the next open works.
 
-use crate::support::size;
+use crate::support::{has_journal, size};
 use crate::{clock, read};
 use annals::disk::{Fault, Operation, SimDisk};
 use annals::{
     Broker, Clock, Compaction, Durability, Error, ErrorKind, Maintenance, Partition, Record,
-    Result, Retention, Timestamp, TopicOptions,
+    RecordRef, Result, Retention, Timestamp, TopicOptions,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -273,6 +273,61 @@ fn each_operation_of_a_broker_fails() {
             assert!(checked.is_ok(), "{fault:?}");
         }
     });
+}
+
+/// For each partition, the values that were acknowledged as durable by their offsets.
+type Flushed = [BTreeMap<u64, u8>; 3];
+
+/// Lets three partitions share their syncs, whatever fails. The first broker is not closed, so the
+/// second one replays its journal.
+fn use_journal(disk: &SimDisk, flushed: &mut Flushed) -> Result<()> {
+    let (clock, mut value) = (clock(), 0);
+    let options = TopicOptions::new().partitions(3).segment_bytes_max(4096);
+    for round in 0..2 {
+        let broker = open_broker(disk, &clock)?;
+        let topic = broker.ensure_topic("t", options)?;
+        for step in 0..8 {
+            value += 1;
+            let logs = (0..3).filter_map(|number| done(topic.partition(number)));
+            let append = |log: Partition| (log.append([Record::new(&[value; 400])]), log);
+            for (receipt, log) in logs.map(append).collect::<Vec<_>>() {
+                match done(receipt.wait()) {
+                    Some(at) => drop(flushed[at.partition() as usize].insert(at.offset(), value)),
+                    None => drop(done(log.reopen())),
+                }
+            }
+            if step == 4 {
+                // This retires the journal, and closes the files of the partitions.
+                clock.advance(Duration::from_secs(40));
+                broker.maintain();
+            }
+        }
+        if round == 1 {
+            done(broker.close());
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn each_operation_of_partitions_that_share_syncs_fails() {
+    let with_journal = std::cell::Cell::new(0);
+    fail_each("journal", use_journal, |disk, flushed, fault| {
+        for disk in [disk.after_power_cut(), disk.after_kill()] {
+            with_journal.set(with_journal.get() + u32::from(has_journal(&*disk.root())));
+            let broker = open_broker(&disk, &clock()).unwrap();
+            for (number, values) in (0..).zip(flushed).filter(|(_, it)| !it.is_empty()) {
+                let log = broker.topic("t").and_then(|topic| topic.partition(number));
+                let mut found = BTreeMap::new();
+                let note = |it: RecordRef<'_>| found.extend([(it.offset(), it.value()[0])]);
+                let all = log.and_then(|log| read(&log, 0, note));
+                all.unwrap_or_else(|error| panic!("{fault:?}: {error}"));
+                let is_kept = |(offset, value)| found.get(offset) == Some(value);
+                assert!(values.iter().all(is_kept), "{fault:?}: a record is lost");
+            }
+        }
+    });
+    assert!(with_journal.get() > 0, "the journal was not used");
 }
 
 /// A failed sync loses bytes only by chance, and the next change writes the file again. So the test above can miss this.

@@ -13,6 +13,7 @@ mod faults;
 mod golden;
 mod groups;
 mod health;
+mod journal;
 mod partition_crash;
 mod planted;
 mod processes;

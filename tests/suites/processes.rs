@@ -3,7 +3,8 @@
 
 use crate::read;
 use crate::support::loop_disk::{Journal, LoopDisk};
-use crate::support::{TempDir, own_process, repeat, size};
+use crate::support::{TempDir, has_journal, own_process, repeat, size};
+use annals::disk::RealDirectory;
 use annals::{Broker, Record, RecordRef, TopicOptions};
 use fastrand::Rng;
 use std::collections::BTreeMap;
@@ -11,9 +12,10 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Stdio};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-const PARTITIONS: u32 = 3;
+const PARTITIONS: u32 = 8;
 
 fn open(path: &Path) -> annals::Result<(Broker, annals::Topic)> {
     let broker = Broker::open(path)?;
@@ -114,8 +116,10 @@ impl Known {
         }
     }
 
-    /// Opens what the crash has left, and compares.
-    fn check(&mut self, path: &Path) {
+    /// Opens what the crash has left, and compares. Counts in `journals` whether it has left one.
+    fn check(&mut self, path: &Path, journals: &AtomicU64) {
+        let has_journal = has_journal(&RealDirectory::open(path).unwrap());
+        journals.fetch_add(has_journal.into(), Relaxed);
         let (broker, topic) = open(path).expect("it opens after each crash");
         let mut found = BTreeMap::new();
         for partition in 0..PARTITIONS {
@@ -205,6 +209,7 @@ fn end(mut child: Child) {
 
 #[test]
 fn a_killed_process_loses_nothing() {
+    let journals = AtomicU64::new(0);
     repeat("killed processes", size(6, 50, 2000), |seed| {
         let (directory, random, mut known) =
             (TempDir::new(), &mut Rng::with_seed(seed), Known::default());
@@ -212,16 +217,18 @@ fn a_killed_process_loses_nothing() {
             write_until(&directory, random, end)
                 .iter()
                 .for_each(|line| known.hear(line));
-            known.check(&directory);
+            known.check(&directory, &journals);
         }
         3
     });
+    assert_journal_was_used("killed processes", journals);
 }
 
 fn cut_power(kind: &str) {
     if LoopDisk::new(kind).is_none() {
         return;
     }
+    let journals = AtomicU64::new(0);
     repeat(
         &format!("power cuts on {kind}"),
         size(6, 50, 2000),
@@ -241,11 +248,18 @@ fn cut_power(kind: &str) {
                     disk.cut_power(journal, || end(child))
                 });
                 lines.iter().for_each(|line| known.hear(line));
-                known.check(&disk.path().join("data"));
+                known.check(&disk.path().join("data"), &journals);
             }
             10
         },
     );
+    assert_journal_was_used(&format!("power cuts on {kind}"), journals);
+}
+
+fn assert_journal_was_used(what: &str, journals: AtomicU64) {
+    let count = journals.into_inner();
+    println!("figure: {what} that have left a journal: {count}");
+    assert!(count > 0, "the partitions have never shared a sync");
 }
 
 #[test]

@@ -140,6 +140,17 @@ pub fn own_process(test: &str) -> Command {
     command
 }
 
+/// The names of the journal files in the directory of a broker.
+pub fn journal_files(directory: &dyn annals::disk::Directory) -> Vec<String> {
+    let mut names = directory.names().expect("the directory can be listed");
+    names.retain(|name| name.starts_with("~journal-"));
+    names
+}
+
+pub fn has_journal(directory: &dyn annals::disk::Directory) -> bool {
+    !journal_files(directory).is_empty()
+}
+
 /// An empty directory that is removed when this is dropped.
 pub struct TempDir(PathBuf);
 

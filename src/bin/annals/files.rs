@@ -265,6 +265,10 @@ fn find_damage(
         .as_ref()
         .map_or_else(|| broker.topics(), |name| Ok(vec![name.clone()]))?;
     data.check_is_data(&broker)?;
+    // Opening the broker has read its journal, which belongs to no topic.
+    if let Some(failure) = broker.health().last_error {
+        verified.add("~journal", None, Err(failure.error))?;
+    }
     let numbers = |topic: &Topic| partition_numbers(options.partition, topic.partition_count());
     let topics = names.iter().filter_map(|name| broker.topic(name).ok());
     let logs =
