@@ -11,11 +11,15 @@
 //!     join and poll a group, commit   Group, OffsetLog
 //! ```
 
+mod backend;
 mod journal;
 mod replicated;
 mod retention;
 mod safeguards;
 
+#[cfg(feature = "cluster")]
+pub(crate) use backend::{Alteration, Leadership};
+pub(crate) use backend::{Backend, Leaders};
 pub(crate) use replicated::Peers;
 #[cfg(feature = "cluster")]
 pub(crate) use replicated::{CLUSTER_DIRECTORY, WeakBroker};
@@ -27,7 +31,7 @@ use crate::group::members::TopicFacts;
 use crate::group::offsets::{Key, OFFSETS_TOPIC};
 use crate::group::{GroupDescription, Groups};
 use crate::health::{Activity, Health, Monitor};
-use crate::log::{Shared, SharedOptions};
+use crate::log::{Cleanup, Shared, SharedOptions};
 use crate::partition::{Partition, PartitionStats};
 use crate::receipt::Receipt;
 use crate::record::TopicPartition;
@@ -35,19 +39,21 @@ use crate::settings::{Compaction, TopicOptions};
 
 use crate::schedule::{self, Maintenance, Schedule, Work};
 use crate::topic::name::NewNames;
-use crate::topic::{Topic, UNNAMED, check_name, deletion};
+use crate::topic::{PartitionSource, Topic, UNNAMED, check_name, deletion};
 use crate::topology::Topology;
 use crate::wait::Watermark;
 use crate::{Error, ErrorKind, Result};
+use backend::Local;
 use fastrand::Rng;
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use replicated::ViewedCluster;
 use retention::{Sweep, UnreadRecords};
 use safeguards::{Safeguards, refuse_internal};
 use std::collections::BTreeMap;
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -72,7 +78,7 @@ const OFFSETS_SEGMENT_BYTES_MAX: u64 = 256 << 10;
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct BrokerOptions {
-    shared: SharedOptions,
+    pub(crate) shared: SharedOptions,
     /// `None`: offsets do not expire.
     offsets_retention: Option<Duration>,
     /// The other brokers, if this one is not alone.
@@ -289,10 +295,13 @@ impl BrokerOptions {
     }
 
     pub(crate) fn open_with(
-        self,
+        mut self,
         directory: Arc<dyn Directory>,
         lock: Option<Lock>,
     ) -> Result<Broker> {
+        if self.peers.is_some() {
+            self.shared.cleanup = Cleanup::External;
+        }
         let shared = Shared::start(self.shared, lock)?;
         let retention = self.offsets_retention.unwrap_or(Duration::MAX);
         let inner = Arc::new_cyclic(|this| Inner {
@@ -300,6 +309,8 @@ impl BrokerOptions {
             directory,
             groups: Groups::new(shared.timer.clone(), shared.schedule.clone(), retention),
             shared,
+            backend: OnceLock::new(),
+            viewed_cluster: OnceLock::new(),
             topics: Mutex::default(),
             topology: Topology::default(),
             released: Condvar::new(),
@@ -322,7 +333,7 @@ impl BrokerOptions {
             .shared
             .on_deletion
             .get_or_init(|| Box::new(on_deletion));
-        // In a cluster, the leaders apply the retention.
+        // A cluster opens all partitions of a replica when it verifies them.
         if !broker.is_read_only() && self.peers.is_none() {
             broker.inner.sweep.start(broker.upkeep());
         }
@@ -398,6 +409,10 @@ pub struct Broker {
 struct Inner {
     directory: Arc<dyn Directory>,
     shared: Arc<Shared>,
+    /// Set before the broker is handed out, unless it is [`Local`].
+    backend: OnceLock<Arc<dyn Backend>>,
+    /// Set if this process only reads, and the writer is in a cluster.
+    viewed_cluster: OnceLock<Arc<ViewedCluster>>,
     topics: Mutex<Topics>,
     /// Notified when a name is no longer reserved.
     released: Condvar,
@@ -536,9 +551,10 @@ impl Broker {
         refuse_internal(name)?;
         options.check()?;
         let id = self.inner.shared.random.lock().u128(1..);
-        if self.is_replicated() {
-            return self.create_on_all(name, id, options);
-        }
+        self.backend().create_topic(self, name, id, options)
+    }
+
+    fn create_locally(&self, name: &str, id: u128, options: TopicOptions) -> Result<Topic> {
         let topic = self.create_here(name, id, options, Self::TOPICS_MAX);
         if topic.is_ok() || self.inner.has_unsure_topic.load(Relaxed) {
             self.update_groups();
@@ -628,6 +644,10 @@ impl Broker {
     /// # Errors
     /// `Io` if the directory cannot be read, `Closed` if the broker was closed.
     pub fn topics(&self) -> Result<Vec<String>> {
+        self.backend().topic_names(self)
+    }
+
+    fn stored_topic_names(&self) -> Result<Vec<String>> {
         let mut names = self
             .inner
             .shared
@@ -695,9 +715,15 @@ impl Broker {
             new.check()?;
             ensure_harmless(old, new).map(|()| new)
         };
-        if self.is_replicated() {
-            return self.alter_on_all(&topic, change);
-        }
+        self.backend().alter_topic(self, &topic, Box::new(change))
+    }
+
+    fn alter_locally(
+        &self,
+        topic: &Topic,
+        change: impl FnOnce(TopicOptions) -> Result<TopicOptions>,
+    ) -> Result<()> {
+        let name = topic.name();
         let add_to_groups = |added| {
             self.loaded_groups()?
                 .offsets
@@ -738,9 +764,10 @@ impl Broker {
     }
 
     fn delete(&self, name: &str) -> Result<()> {
-        if self.is_replicated() {
-            return self.delete_on_all(&self.topic(name)?);
-        }
+        self.backend().delete_topic(self, name)
+    }
+
+    fn delete_locally(&self, name: &str) -> Result<()> {
         let topic_id = self.remove_topic(name)?;
         let forgotten = self.loaded_groups().and_then(|Groups { offsets, .. }| {
             // A copy of the directory has the same id.
@@ -774,7 +801,10 @@ impl Broker {
         drop(reservation);
         // Only now, because a waker may need the name.
         members.into_iter().for_each(Waker::wake);
-        topic.open_partitions().iter().for_each(Partition::wake_all);
+        topic
+            .open_logs()
+            .iter()
+            .for_each(|log| log.bounds.wake_all());
         if deleted.is_err() {
             // The topic may still exist. Then its files count, and the members go on.
             self.count_space(name);
@@ -796,7 +826,7 @@ impl Broker {
         };
         match self.find_topic(name) {
             Ok(topic) => (0..topic.partition_count())
-                .filter_map(|partition| topic.partition_here(partition).err())
+                .filter_map(|partition| topic.log(partition).err())
                 .for_each(report),
             Err(error) => report(error),
         }
@@ -821,7 +851,8 @@ impl Broker {
         let topics = self.open_topics()?;
         Ok(topics
             .iter()
-            .flat_map(Topic::open_partitions)
+            .flat_map(Topic::open_logs)
+            .map(Partition::local)
             .map(|partition| (partition.id().clone(), partition.stats()))
             .collect())
     }
@@ -917,12 +948,10 @@ impl Broker {
         if inner.closed.get() > 0 {
             return Ok(());
         }
-        let mut left = Ok(());
-        if let Some(replication) = inner.shared.replication.get() {
+        if self.is_replicated() {
             // What lingers needs the other brokers. With a closed timer, its time is over.
             self.timer().close();
             self.timer().run_all();
-            left = replication.close();
         } else if !self.is_read_only() {
             // The disk may have been full when they were committed. If it still is, closing does not fail for that.
             if let Err(error) = self.store_commits(inner.groups.offsets.unstored()) {
@@ -930,6 +959,7 @@ impl Broker {
             }
             inner.sweep.last_step(self);
         }
+        let left = self.backend().close();
         // Without a check, because another thread may have closed it meanwhile.
         let mut topics = inner.topics.lock();
         if inner.closed.get() > 0 {
@@ -963,6 +993,35 @@ impl Broker {
         inner.shared.lock.iter().for_each(Lock::release);
         self.monitor().send_events();
         result
+    }
+
+    fn backend(&self) -> &dyn Backend {
+        self.inner
+            .backend
+            .get()
+            .map_or(&Local, |backend| &**backend)
+    }
+
+    /// Tells a topic how to open its partitions. Committed offsets are always in the directory.
+    fn connect_topic(&self, topic: &Topic) {
+        let Inner {
+            backend,
+            viewed_cluster,
+            ..
+        } = &*self.inner;
+        let source: Arc<dyn PartitionSource> = match (backend.get(), viewed_cluster.get()) {
+            _ if topic.name() == OFFSETS_TOPIC => return,
+            (Some(backend), _) => backend.clone(),
+            (None, Some(viewed)) => viewed.clone(),
+            (None, None) => return,
+        };
+        topic.set_source(source);
+    }
+
+    /// The brokers, and which of them leads each partition. This does not wait for the network.
+    #[allow(dead_code, reason = "only servers use it")]
+    pub(crate) fn leaders(&self) -> Result<Leaders> {
+        self.backend().leaders()
     }
 
     /// Locks what is known of the topics.
@@ -1001,6 +1060,10 @@ impl Broker {
     /// Like [`Broker::topic`], but without a sync. A power cut may take back the last change of its options.
     pub(crate) fn find_topic(&self, name: &str) -> Result<Topic> {
         refuse_own(name)?;
+        self.backend().topic(self, name)
+    }
+
+    fn stored_topic(&self, name: &str) -> Result<Topic> {
         self.find_locked(name, &mut *self.lock_topics_for(name)?)?
             .ok_or_else(|| no_topic(name))
     }
@@ -1025,6 +1088,7 @@ impl Broker {
                 .shared
                 .with_files(|| self.inner.directory.sync())?;
         }
+        topic.iter().for_each(|topic| self.connect_topic(topic));
         Ok(topic.and_then(|topic| topics.entry(name.to_owned()).or_insert(Some(topic)).clone()))
     }
 
@@ -1099,6 +1163,7 @@ impl Broker {
         {
             self.inner.has_unsure_topic.store(true, Relaxed);
         }
+        topic.iter().for_each(|topic| self.connect_topic(topic));
         reservation.created = topic.as_ref().ok().cloned();
         topic
     }
@@ -1139,7 +1204,7 @@ impl Broker {
         check_name(name)?;
         let mut group = self.loaded_groups()?.describe(name, |partition| {
             let topic = self.find_topic(&partition.topic)?;
-            Ok((topic.id(), topic.partition_if_copied(partition.partition)))
+            Ok((topic.id(), topic.open_partition(partition.partition)))
         })?;
         if self.is_read_only() {
             // The members are in the memory of the process that writes.

@@ -338,8 +338,8 @@ impl Monitor {
         })
     }
 
-    /// The monitor of a stream process's task that reads this partition. Its faults are a part of
-    /// this broker's health until it is dropped.
+    /// The monitor of work on a partition outside its log: a task of a stream process, or appends
+    /// that go to a cluster. Its faults are a part of this broker's health until it is dropped.
     pub(crate) fn for_task(self: &Arc<Self>, input: &TopicPartition) -> Arc<Self> {
         let task = self.for_partition(input);
         let tasks = &mut self.state.lock().tasks;
@@ -399,6 +399,12 @@ impl Monitor {
     #[inline]
     pub(crate) fn refuses_writes(&self) -> bool {
         self.refuses_writes.load(Ordering::Acquire)
+    }
+
+    /// Whether the partition was closed or deleted.
+    #[inline]
+    pub(crate) fn is_closed(&self) -> bool {
+        self.refuses_writes() && self.refusal().kind() == ErrorKind::Closed
     }
 
     /// The error for a caller that has seen [`Monitor::refuses_writes`].

@@ -184,7 +184,8 @@ pub use group::{
     Assignor, CommittedOffset, GroupDescription, GroupPartition, GroupState, MemberDescription,
 };
 pub use health::{Activity, Failure, Health, SyncTimes};
-pub use log::{Reader, RecoveryReport};
+pub use log::RecoveryReport;
+pub use partition::Reader;
 pub use partition::{Partition, PartitionOptions, PartitionStats};
 pub use producer::{Partitioner, Producer, ProducerOptions};
 pub use receipt::{Durability, Receipt, Stored};

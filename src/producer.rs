@@ -4,13 +4,11 @@
 //! wait for a sync without these locks. The first record for a partition opens it, and other sends wait for that. A small record
 //! joins a lingering batch under both locks, which is faster than changing from one to the other.
 
-#[cfg(feature = "cluster")]
-mod replicated;
-
 use crate::broker::Broker;
 use crate::partition::Partition;
 use crate::receipt::{Appended, Durability, FlushError, Pending, Receipt, Stored};
 use crate::record::{AsRecord, Batch, Record};
+use crate::replication::Done;
 use crate::schedule::{Maintenance, Work};
 use crate::topic::Topic;
 use crate::typed::TypedTopic;
@@ -20,6 +18,7 @@ use fastrand::Rng;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 use std::sync::{Arc, Once, OnceLock, Weak};
 use std::task::Waker;
 use std::time::{Duration, Instant};
@@ -423,14 +422,6 @@ impl Producer {
         drop(partitions);
         match open.push(record, share) {
             Ok(receipt) => Ok(receipt),
-            #[cfg(feature = "cluster")]
-            Err(error)
-                if error.kind() == crate::ErrorKind::Closed
-                    && open.log.is_replicated()
-                    && open.state.lock().is_over =>
-            {
-                self.send_again(topic, partition, record)
-            }
             // A partition does not know whether it was closed or its topic was deleted.
             Err(error) => Err(topic.check().err().unwrap_or(error)),
         }
@@ -531,7 +522,7 @@ impl Partitions {
             // Topics that were deleted since would stay for ever.
             self.forget(&|open| open.is_over());
         }
-        let log = topic.partition_here(partition)?;
+        let log = topic.open_partition(partition)?;
         let state = Mutex::new(State {
             truncations: log.truncations(),
             ..State::default()
@@ -648,7 +639,6 @@ impl Pending<()> for Flush {
             let is_done = open.report_error(*reports).map_or_else(is_done, Err);
             if is_done.is_err()
                 && open.log.is_closed()
-                && !open.log.is_replicated()
                 && let Some(producer) = self.producer.upgrade()
             {
                 // It can store nothing any more. One that has failed can be reopened, and may bring its records back.
@@ -697,10 +687,8 @@ struct State {
     sent: Option<Arc<SentBatch>>,
     /// The timer will append what is open then.
     is_scheduled: bool,
-    /// The producer forgets this batch, so it takes no more records.
-    is_over: bool,
-    /// The last batch that was handed over to the other brokers, until they have it.
-    on_its_way: Option<Arc<SentBatch>>,
+    /// The last batch that was sent to the leader, until its outcome is known.
+    in_flight: Option<Arc<SentBatch>>,
     /// Counts the truncations that no flush has to report any more.
     truncations: u64,
     /// Until `flush` has reported it, no later record may overtake those that failed.
@@ -732,10 +720,6 @@ struct SentBatch {
 
 impl OpenBatch {
     fn durability(&self) -> Durability {
-        if self.log.is_replicated() {
-            // A majority has it on the disk, and this broker may have no copy.
-            return Durability::Written;
-        }
         self.options
             .durability
             .unwrap_or_else(|| self.log.durability())
@@ -779,14 +763,13 @@ impl OpenBatch {
     #[cold]
     fn has_reported_all(&self) -> bool {
         let is_idle = |state: &State| {
-            state.sent.is_none() && state.on_its_way.is_none() && state.error.unreported.is_none()
+            state.sent.is_none() && state.in_flight.is_none() && state.error.unreported.is_none()
         };
         self.log.wait_for_close();
         let Some(mut state) = self.state.try_lock() else {
             return false;
         };
-        state.is_over = !self.note_cut(&mut state) && is_idle(&state);
-        state.is_over
+        !self.note_cut(&mut state) && is_idle(&state)
     }
 
     /// Adds a small record to others that linger, if nothing else is due. This never waits, so the caller may hold the producer's lock.
@@ -824,7 +807,7 @@ impl OpenBatch {
         if record.key.is_none() && self.log.needs_keys() || record_len > len_max {
             self.log.check_record(record)?;
         }
-        self.log.wait_for_brokers(self.options.block_max)?;
+        self.log.wait_for_leader(self.options.block_max)?;
         let mut blocked_since = None;
         let mut state = loop {
             let mut state = self.state.lock();
@@ -846,11 +829,8 @@ impl OpenBatch {
                     return Ok(self.log.receipt(self.durability(), records));
                 }
             }
-            // Under the lock: a batch that is over may have been replaced, and no flush would find this record.
-            // Until then, a cluster also takes records through a copy that is closed.
-            if state.is_over || !self.log.is_replicated() {
-                self.log.check_not_closed()?;
-            }
+            // Under the lock, because no flush would find a record in a batch that is over.
+            self.log.check_not_closed()?;
             let len = state.batch.framed_len();
             if state.sent.is_none() || (len < batch_bytes && len + record_len <= len_max) {
                 break state;
@@ -923,7 +903,7 @@ impl OpenBatch {
     fn append_last(&self) -> (Option<Arc<SentBatch>>, u64) {
         let state = self.state.lock();
         let before = (
-            state.sent.clone().or_else(|| state.on_its_way.clone()),
+            state.sent.clone().or_else(|| state.in_flight.clone()),
             state.error.reports,
         );
         self.append_soon(state);
@@ -935,13 +915,28 @@ impl OpenBatch {
         if state.sent.is_none() {
             return true;
         }
-        #[cfg(feature = "cluster")]
         if self.log.is_replicated() {
-            self.hand_over(state);
+            self.send_to_leader(state);
             return true;
         }
         let result = self.log.try_store(&mut state.batch, None).transpose();
         result.map(|result| self.complete(state, result)).is_some()
+    }
+
+    /// Sends the open batch of a replicated partition. Its offsets are known later.
+    fn send_to_leader(&self, mut state: MutexGuard<'_, State>) {
+        let Some(sent) = state.sent.clone() else {
+            return;
+        };
+        // If the previous batch has failed in flight, this one must not overtake it.
+        let earlier = state.error.unreported.clone().map_or(Ok(()), Err);
+        match earlier.and_then(|()| self.log.send(&mut state.batch, sent)) {
+            Ok(()) => {
+                state.clear();
+                state.in_flight = self.take_sent(&mut state);
+            }
+            Err(error) => self.complete(state, Err(error)),
+        }
     }
 
     /// Tells the receipts what has become of the batch, and makes room for the next one.
@@ -1015,6 +1010,25 @@ impl SentBatch {
     fn set_result(&self, result: Result<Appended>) {
         let _ = self.result.set(result);
         self.has_result.increment();
+    }
+}
+
+/// Receives the leader's response.
+impl Done for SentBatch {
+    fn failed(&self, error: &Error) {
+        self.open.note_error(&mut self.open.state.lock(), error);
+    }
+
+    fn done(&self, result: Result<Range<u64>>) {
+        let result = result.map(|offsets| Appended {
+            offset: offsets.start,
+            next_offset: offsets.end,
+            truncations: 0,
+        });
+        let is_this = |last: &mut Arc<Self>| std::ptr::eq(&**last, self);
+        let last = self.open.state.lock().in_flight.take_if(is_this);
+        self.set_result(result);
+        drop(last);
     }
 }
 

@@ -17,7 +17,6 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
-use std::time::Duration;
 
 /// The count of data shards. All brokers have to agree on it.
 pub(crate) const SHARD_COUNT: u32 = 3;
@@ -58,28 +57,8 @@ pub(crate) trait Replication: Send + Sync {
     /// has submitted before.
     ///
     /// # Errors
-    /// `Closed` if the broker has left the cluster, `NotFound` if the topic was deleted. `done` is
-    /// not called then.
+    /// `Closed` if the broker has left the cluster. `done` is not called then.
     fn submit(&self, command: Command, done: Arc<dyn Done>) -> Result<()>;
-
-    /// Blocks while too many records for a partition's shard are queued on this broker. Fails with
-    /// `BufferFull` after `timeout`.
-    fn wait_for_room(&self, topic_id: u128, partition: u32, timeout: Duration) -> Result<()>;
-
-    /// Whether this broker has a replica of a partition that has caught up.
-    fn has_replica(&self, topic_id: u128, partition: u32) -> bool;
-
-    /// Like `has_replica`, but creates a missing replica, and calls `waker` when it has caught up.
-    fn poll_replica(&self, topic_id: u128, partition: u32, waker: &Waker) -> Result<bool>;
-
-    /// Waits briefly for all submitted commands, and leaves the cluster.
-    ///
-    /// # Errors
-    /// `OutcomeUnknown` if appends or commits have not been applied by then.
-    fn close(&self) -> Result<()>;
-
-    /// Leaves the cluster without waiting.
-    fn leave(&self);
 }
 
 /// The error of a replica that does not have what the cluster has. `evidence` says what differs.
@@ -251,14 +230,4 @@ pub(crate) struct Detached;
 
 impl Done for Detached {
     fn done(&self, _: Result<Range<u64>>) {}
-}
-
-/// Submits a command, and blocks until it is applied.
-pub(crate) fn submit_and_wait(
-    replication: &dyn Replication,
-    command: Command,
-) -> Result<Range<u64>> {
-    let waiting = Arc::<Waiting>::default();
-    replication.submit(command, waiting.clone())?;
-    waiting.result(None).map(Option::unwrap_or_default)
 }

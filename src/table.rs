@@ -1,7 +1,6 @@
 //! The last value of each key of a topic, in memory.
 
-use crate::log::Reader;
-use crate::partition::Partition;
+use crate::partition::{Partition, Reader};
 use crate::record::RecordRef;
 use crate::topic::Topic;
 use crate::typed::TypedTopic;
@@ -185,15 +184,9 @@ impl<T: ?Sized> Table<T> {
             self.partitions
                 .push(Part::new(self.topic.partition(number)?));
         }
+        Partition::ask_leaders(self.partitions.iter().map(|part| &part.log))?;
         for (number, part) in (0..).zip(&mut self.partitions) {
-            match part.update(&*self.decode) {
-                // A cluster may have replaced the copy on this broker.
-                Err(error) if error.kind() == ErrorKind::Closed => {
-                    *part = Part::new(self.topic.partition(number)?);
-                    part.update(&*self.decode)?;
-                }
-                result => result?,
-            }
+            part.update(&*self.decode)?;
             if part.start > 0 && !std::mem::replace(&mut self.has_warned, true) {
                 tracing::warn!(
                     topic = self.topic.name(),
@@ -228,10 +221,10 @@ impl<T: ?Sized> Table<T> {
 
 impl<T: ?Sized> Part<T> {
     fn new(log: Partition) -> Self {
-        let start = log.log_start_offset();
+        let start = log.known_offsets().start;
         let reader = log.read(start);
         Self {
-            truncations: reader.truncations,
+            truncations: reader.truncations(),
             reader,
             log,
             values: HashMap::new(),
@@ -245,8 +238,8 @@ impl<T: ?Sized> Part<T> {
         loop {
             match self.reader.next_before(end) {
                 // Compaction may have removed a record for a later one, which is needed then.
-                Ok(None) if self.log.replaced_to() > end => end = self.log.replaced_to(),
-                Ok(None) if self.reader.truncations == self.truncations => break,
+                Ok(None) if self.reader.replaced_to() > end => end = self.reader.replaced_to(),
+                Ok(None) if self.reader.truncations() == self.truncations => break,
                 Ok(Some(records)) => {
                     for record in &records {
                         match record.key() {
@@ -264,7 +257,7 @@ impl<T: ?Sized> Part<T> {
                 // the reader counts, too: it may have taken a record for which compaction has removed earlier ones.
                 Ok(None) | Err(_) => {
                     *self = Self::new(self.log.clone());
-                    (start, end) = (self.start, self.log.log_end_offset());
+                    (start, end) = (self.start, self.log.known_offsets().end);
                 }
             }
         }

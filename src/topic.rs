@@ -12,7 +12,7 @@
 
 pub(crate) mod deletion;
 pub(crate) mod name;
-mod replicated;
+mod renewal;
 
 pub(crate) use name::check_name;
 
@@ -20,15 +20,16 @@ use crate::disk::Directory;
 use crate::error::{Reason, unless};
 use crate::health::Activity;
 use crate::log::journal::PartitionKey;
-use crate::log::{Shared, belongs_to_annals, is_internal_name};
-use crate::partition::Partition;
+use crate::log::{Cleanup, Log, Shared, belongs_to_annals, is_internal_name};
+use crate::partition::{Partition, Route};
 use crate::record::TopicPartition;
 use crate::settings::TopicOptions;
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 /// Directories whose names begin like this belong to no topic. A broker removes them when it is opened.
 pub(crate) const UNNAMED: &str = "~topic-";
@@ -64,16 +65,41 @@ struct Inner {
     partition_count: AtomicU32,
     /// The settings and the partitions survive a power cut. A process that was killed may have changed them, and not synced that.
     has_synced_names: AtomicBool,
-    /// By number, up to the last partition that was used.
-    /// A slot is locked while its partition is opened, so that the others do not wait.
-    partitions: Mutex<Vec<Arc<Slot>>>,
-    /// Copies that a cluster has replaced. Records that were sent through them can still fail, and `close` has to say so.
-    replaced: Mutex<Vec<Partition>>,
+    /// The logs in the directory, by number, up to the last one that was used. A slot is locked
+    /// while its log is opened, so that the others do not wait.
+    logs: Mutex<Vec<Arc<Slot>>>,
+    /// Opens the partitions. Without one, each partition is its log in the directory.
+    source: OnceLock<Arc<dyn PartitionSource>>,
+    /// The routed partitions that were used. They stay the same when their logs are replaced.
+    routed: Mutex<BTreeMap<u32, Partition>>,
     /// Why no partition can be opened any more.
     gone: OnceLock<Error>,
 }
 
-type Slot = Mutex<Option<Partition>>;
+type Slot = Mutex<Option<Arc<Log>>>;
+
+/// Decides what the partitions of a topic are: its logs, or routes to their leaders.
+pub(crate) trait PartitionSource: Send + Sync {
+    /// Returns [`Topic::log`] or [`Topic::routed_partition`]. The topic has this partition.
+    fn open(&self, topic: &Topic, partition: u32) -> Result<Partition>;
+}
+
+/// A topic that does not stay open for the sake of its own partitions.
+pub(crate) struct WeakTopic(Weak<Inner>);
+
+#[cfg_attr(
+    not(feature = "cluster"),
+    allow(dead_code, reason = "only routes use it")
+)]
+impl WeakTopic {
+    pub(crate) fn upgrade(&self) -> Result<Topic> {
+        let inner = self
+            .0
+            .upgrade()
+            .ok_or_else(|| error!(Closed, "the topic was closed or deleted"))?;
+        Ok(Topic { inner })
+    }
+}
 
 impl Topic {
     /// Creates a topic in the directory of a broker. It survives a power cut when this returns. The caller has checked the options.
@@ -138,8 +164,9 @@ impl Topic {
             options: Mutex::new(options),
             partition_count: AtomicU32::new(options.partitions),
             has_synced_names: AtomicBool::new(false),
-            partitions: Mutex::default(),
-            replaced: Mutex::default(),
+            logs: Mutex::default(),
+            source: OnceLock::new(),
+            routed: Mutex::default(),
             gone: OnceLock::new(),
         };
         Ok(Self {
@@ -256,7 +283,7 @@ impl Topic {
     ///
     /// The first call recovers it, which may take some time after a crash.
     ///
-    /// If only other brokers of a cluster have its records, the first call also copies these.
+    /// In a cluster, any broker can open any partition, and this does not wait for the others.
     ///
     #[doc = example!(orders)]
     /// assert_eq!(orders.partition(0)?.log_end_offset(), 3);
@@ -269,53 +296,99 @@ impl Topic {
     /// - `ReadOnly`: this broker only reads, and a power cut has left the last records of the
     ///   partition in the journal. Open the broker for writing once.
     /// - `Closed`: the broker was closed.
-    /// - `Unavailable`: the records are still being copied. Call it again.
+    /// - `Diverged`, `Poisoned`: the replica on this broker of a cluster has stopped.
     pub fn partition(&self, partition: u32) -> Result<Partition> {
         let shared = &self.inner.shared;
         shared.check()?;
         // Opening it may recover it.
-        let log = shared
+        let opened = shared
             .health()
-            .send_events_of(|| self.partition_here(partition))?;
-        log.wait_for_copy()?;
-        // A new copy may have taken its place meanwhile.
-        if log.is_closed() {
-            self.partition_here(partition)
-        } else {
-            Ok(log)
+            .send_events_of(|| self.open_partition(partition))?;
+        opened.ensure_replica_is_usable()?;
+        Ok(opened)
+    }
+
+    /// Like [`Topic::partition`], but sends no events, so that the caller may hold locks.
+    pub(crate) fn open_partition(&self, partition: u32) -> Result<Partition> {
+        match self.inner.source.get() {
+            Some(source) => {
+                self.ensure_partition(partition)?;
+                source.open(self, partition)
+            }
+            None => self.log(partition).map(Partition::local),
         }
     }
 
-    /// Opens a partition as this broker has it. If only other brokers have its records, it is empty.
-    pub(crate) fn partition_here(&self, partition: u32) -> Result<Partition> {
-        let inner = &*self.inner;
-        inner.shared.check()?;
-        let count = self.partition_count();
+    /// Lets `source` open the partitions from now on.
+    pub(crate) fn set_source(&self, source: Arc<dyn PartitionSource>) {
+        self.inner.source.get_or_init(|| source);
+    }
+
+    fn ensure_partition(&self, partition: u32) -> Result<()> {
+        self.inner.shared.check()?;
+        let (name, count) = (self.name(), self.partition_count());
         if partition >= count {
             let error = error!(
                 NotFound,
-                "topic {} has {count} partitions, and no partition {partition}", inner.name
+                "topic {name} has {count} partitions, and no partition {partition}"
             );
             return Err(error.because(Reason::UnknownTopicOrPartition));
         }
-        self.ensure_replica_to_view(partition)?;
+        Ok(())
+    }
+
+    /// The routed handle of a partition. The first call creates it with `route`.
+    #[cfg_attr(
+        not(feature = "cluster"),
+        allow(dead_code, reason = "only a cluster has routes")
+    )]
+    pub(crate) fn routed_partition(
+        &self,
+        partition: u32,
+        route: impl FnOnce(WeakTopic) -> Arc<dyn Route>,
+    ) -> Result<Partition> {
+        let mut routed = self.inner.routed.lock();
+        // Under the lock, so that closing the topic and changing its options find the new handle.
+        self.check()?;
+        let handle = routed.entry(partition).or_insert_with(|| {
+            let route = route(WeakTopic(Arc::downgrade(&self.inner)));
+            Partition::routed(
+                (self, partition).into(),
+                self.options(),
+                &self.inner.shared,
+                route,
+            )
+        });
+        Ok(handle.clone())
+    }
+
+    fn routed_partitions(&self) -> Vec<Partition> {
+        self.inner.routed.lock().values().cloned().collect()
+    }
+
+    /// Opens the log of a partition in this directory. In a cluster, it is empty or incomplete
+    /// unless this broker has a replica.
+    pub(crate) fn log(&self, partition: u32) -> Result<Arc<Log>> {
+        let inner = &*self.inner;
+        self.ensure_partition(partition)?;
         let slot = self.slot(partition);
         let mut slot = slot.lock();
         self.check()?;
-        if let Some(partition) = &*slot {
-            if partition.is_replicated() || !partition.is_closed() {
-                return Ok(partition.clone());
+        if let Some(log) = &*slot {
+            if !log.health.is_closed() {
+                return Ok(log.clone());
             }
-            // The program has closed it, or does so now. This waits for it. Closing calls the wakers.
-            partition.abandon_silently();
+            // The program has closed it, or does so now. This waits until that is done. The close
+            // calls the wakers.
+            log.abandon();
         }
         let id = TopicPartition {
             topic: inner.name.clone(),
             partition,
         };
         let open = || {
-            if inner.shared.replication.get().is_some() {
-                replicated::finish_renewal(&*inner.directory, partition)?;
+            if inner.shared.cleanup == Cleanup::External {
+                renewal::finish_renewal(&*inner.directory, partition)?;
             }
             let directory = inner.directory.open_directory(&partition.to_string())?;
             let key = PartitionKey {
@@ -323,14 +396,13 @@ impl Topic {
                 id: id.clone(),
             };
             inner.shared.replay_journal(&key, &directory)?;
-            let opened =
-                Partition::open_shared(directory, id.clone(), self.options(), &inner.shared)?;
+            let opened = Log::open(directory, id.clone(), self.options(), &inner.shared)?;
             if let Some(journal) = inner.shared.journal.get() {
-                journal.admit(opened.log(), key);
+                journal.admit(&opened, key);
             }
-            if opened.is_read_only() {
+            if let Some(follower) = &opened.follower {
                 let (directory, id) = (inner.directory.clone(), inner.id);
-                opened.follow_topic(move || has_id(&*directory, id));
+                follower.watch_topic(Box::new(move || has_id(&*directory, id)));
                 if !has_id(&*inner.directory, inner.id)? {
                     bail!(NotFound, "the topic was deleted");
                 }
@@ -339,7 +411,7 @@ impl Topic {
             self.sync_names().inspect_err(|_| opened.abandon())?;
             Ok(opened)
         };
-        let mut opened = inner
+        let opened = inner
             .shared
             .with_files(open)
             .map_err(|error| match error.kind() {
@@ -350,9 +422,6 @@ impl Topic {
                 }
                 _ => error.at(&id),
             })?;
-        if let Some(replication) = inner.shared.replication.get() {
-            opened.replicate(replication.clone(), inner.id);
-        }
         Ok(slot.insert(opened).clone())
     }
 
@@ -372,15 +441,15 @@ impl Topic {
     }
 
     fn slot(&self, partition: u32) -> Arc<Slot> {
-        let mut slots = self.inner.partitions.lock();
+        let mut slots = self.inner.logs.lock();
         let count = slots.len().max(partition as usize + 1);
         slots.resize_with(count, Arc::default);
         slots[partition as usize].clone()
     }
 
-    /// The partitions that are open.
-    pub(crate) fn open_partitions(&self) -> Vec<Partition> {
-        let slots = self.inner.partitions.lock().clone();
+    /// The logs that are open.
+    pub(crate) fn open_logs(&self) -> Vec<Arc<Log>> {
+        let slots = self.inner.logs.lock().clone();
         slots
             .iter()
             .filter_map(|slot| slot.lock().clone())
@@ -430,7 +499,8 @@ impl Topic {
     /// Changes the settings, and lets the partitions use them.
     fn set_options(&self, options: TopicOptions) {
         *self.inner.options.lock() = options;
-        for partition in self.open_partitions() {
+        let logs = self.open_logs().into_iter().map(Partition::local);
+        for partition in logs.chain(self.routed_partitions()) {
             partition.set_settings(self.options());
         }
         self.inner
@@ -441,13 +511,10 @@ impl Topic {
     /// Deletes the topic. Everybody who still uses it gets errors. The caller has to wake those that wait for its partitions.
     pub(crate) fn delete(&self, parent: &dyn Directory) -> Result<()> {
         let deleted = error!(NotFound, "topic {} was deleted", self.inner.name);
-        let partitions = self.leave(deleted.because(Reason::UnknownTopicOrPartition));
+        let logs = self.leave(deleted.because(Reason::UnknownTopicOrPartition));
         // First, because an abandoned partition may not find its last files.
-        let bytes = self
-            .inner
-            .shared
-            .measure(partitions.iter().map(Partition::log));
-        partitions.iter().for_each(Partition::abandon_silently);
+        let bytes = self.inner.shared.measure(logs.iter().map(|log| &**log));
+        logs.iter().for_each(|log| log.abandon());
         // If the settings are being changed, that ends first: the next topic of this name has its files in the same place.
         let _changing = self.inner.changing.lock();
         let Inner {
@@ -476,23 +543,29 @@ impl Topic {
 
     /// Syncs and closes all partitions. Returns the first error.
     pub(crate) fn close(&self) -> Result<()> {
-        let partitions = self.leave(error!(Closed, "the broker was closed"));
+        let logs = self.leave(error!(Closed, "the broker was closed"));
         // If the settings are being changed, that ends first: afterwards another process may write here.
         drop(self.inner.changing.lock());
-        let (closed, open): (Vec<_>, Vec<_>) = partitions
-            .iter()
-            .partition(|partition| partition.is_closed());
-        // The program may be about to close them. This waits for it.
-        closed.into_iter().for_each(Partition::abandon);
-        let earlier = self
-            .inner
-            .replaced
-            .lock()
-            .iter()
-            .try_for_each(Partition::report_error);
+        let (closed, open): (Vec<_>, Vec<_>) = logs.iter().partition(|log| log.health.is_closed());
+        for log in closed {
+            // The program may be about to close it. This waits until that is done.
+            log.abandon();
+            log.bounds.wake_all();
+        }
+        let routed = self.routed_partitions();
+        let unreported = routed.iter().try_for_each(Partition::report_error);
         open.into_iter()
-            .map(|partition| partition.close_here().map(drop))
-            .fold(earlier, Result::and)
+            .map(|log| log.close().map(drop))
+            .fold(unreported, Result::and)
+    }
+
+    /// Lets all handles fail, because the broker has left its cluster. This does not wait for the
+    /// disk.
+    pub(crate) fn disconnect(&self, reason: &Error) {
+        for log in self.leave(reason.clone()) {
+            log.health.close(reason.clone());
+            log.bounds.wake_all();
+        }
     }
 
     /// Fails if the topic was deleted or closed.
@@ -500,10 +573,11 @@ impl Topic {
         self.inner.gone.get().cloned().map_or(Ok(()), Err)
     }
 
-    /// Lets no partition be opened any more. Returns those that are open.
-    fn leave(&self, reason: Error) -> Vec<Partition> {
+    /// Lets no partition be opened any more, and closes the routed ones. Returns the open logs.
+    fn leave(&self, reason: Error) -> Vec<Arc<Log>> {
         let _ = self.inner.gone.set(reason);
-        self.open_partitions()
+        self.routed_partitions().iter().for_each(Partition::abandon);
+        self.open_logs()
     }
 }
 
@@ -655,7 +729,7 @@ mod tests {
 
     #[cfg(feature = "cluster-simulation")]
     #[test]
-    fn a_copy_is_renewed_whenever_the_power_goes() -> Result<()> {
+    fn a_log_is_renewed_whenever_the_power_goes() -> Result<()> {
         for changes in 0.. {
             let (disk, name) = (SimDisk::new(changes), "orders");
             let topic = Topic::create(&*disk.root(), name, 1, TopicOptions::new(), &shared(&disk))?;
@@ -664,16 +738,16 @@ mod tests {
                 .append([Record::new("an order")])
                 .wait()?;
             disk.stop_after(changes);
-            let is_renewed = topic.renew_copy(0, 7).is_ok();
+            let is_renewed = topic.renew_log(0, 7).is_ok();
             let killed = disk.after_kill();
-            let _ = replicated::finish_renewal(&*killed.root().open_directory("orders")?, 0);
+            let _ = renewal::finish_renewal(&*killed.root().open_directory("orders")?, 0);
             for disk in [
                 killed.after_power_cut(),
                 disk.after_kill(),
                 disk.after_power_cut(),
             ] {
                 let directory = disk.root().open_directory("orders")?;
-                replicated::finish_renewal(&*directory, 0)?;
+                renewal::finish_renewal(&*directory, 0)?;
                 let mut names = directory.names()?;
                 names.sort();
                 assert_eq!(names, ["0", FILE], "after {changes} changes");

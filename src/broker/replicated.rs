@@ -1,7 +1,7 @@
-//! A broker in a cluster: changes of topics go to all brokers, and each carries them out in its turn.
+//! The directory of a broker in a cluster: who may open it, and how the catalog changes its topics.
 
 use super::*;
-use crate::replication::{Command, submit_and_wait};
+use crate::replication::shard_of;
 #[cfg(feature = "cluster")]
 use crate::replication::{Replication, diverged};
 use std::fmt;
@@ -51,6 +51,27 @@ fn cluster_directory(directory: &dyn Directory) -> Result<Option<Arc<dyn Directo
     Ok(unless(ErrorKind::NotFound, open())?.flatten())
 }
 
+/// The directory with the shards of a broker that another process runs.
+pub(super) struct ViewedCluster(Arc<dyn Directory>);
+
+impl PartitionSource for ViewedCluster {
+    /// Fails if the broker has no replica of the partition, whose log would look empty.
+    fn open(&self, topic: &Topic, partition: u32) -> Result<Partition> {
+        let shard = self
+            .0
+            .open_directory(&shard_of(topic.id(), partition).to_string());
+        if unless(ErrorKind::NotFound, shard)?.is_none() {
+            bail!(
+                Unavailable,
+                "this directory belongs to a broker of a cluster, and only other brokers have the \
+                 records of {}-{partition}",
+                topic.name()
+            );
+        }
+        topic.log(partition).map(Partition::local)
+    }
+}
+
 impl Broker {
     /// The directory that a backup reads.
     pub(crate) fn directory_for_backup(&self) -> Result<Arc<dyn Directory>> {
@@ -72,7 +93,9 @@ impl Broker {
         if self.is_read_only()
             && let Some(cluster) = cluster_directory(&*self.inner.directory)?
         {
-            self.inner.shared.viewed_cluster.get_or_init(|| cluster);
+            self.inner
+                .viewed_cluster
+                .get_or_init(|| Arc::new(ViewedCluster(cluster)));
         }
         Ok(())
     }
@@ -80,7 +103,7 @@ impl Broker {
     /// Fails if this process only reads the directory of a broker of a cluster. It would find no
     /// groups, or the offsets from before the cluster was founded.
     pub(super) fn ensure_groups_to_view(&self) -> Result<()> {
-        if self.inner.shared.viewed_cluster.get().is_some() {
+        if self.inner.viewed_cluster.get().is_some() {
             bail!(
                 Unsupported,
                 "{} belongs to a broker of a cluster, and only a running broker knows the groups",
@@ -93,16 +116,12 @@ impl Broker {
     /// Whether the broker is one of several.
     #[inline]
     pub(crate) fn is_replicated(&self) -> bool {
-        cfg!(feature = "cluster") && self.inner.shared.replication.get().is_some()
+        cfg!(feature = "cluster") && self.inner.backend.get().is_some()
     }
 
-    pub(super) fn create_on_all(
-        &self,
-        name: &str,
-        id: u128,
-        options: TopicOptions,
-    ) -> Result<Topic> {
-        // Once the brokers have agreed on a topic, each of them stops if it cannot create it.
+    /// Fails if something other than a topic has this name in the directory.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn ensure_no_foreign_file(&self, name: &str) -> Result<()> {
         let (mut topics, directory) = (self.lock_topics_for(name)?, &self.inner.directory);
         let names = self.inner.shared.with_files(|| directory.names())?;
         let is_taken =
@@ -114,46 +133,7 @@ impl Broker {
                 directory.path().join(name).display()
             );
         }
-        drop(topics);
-        self.change_all(Command::CreateTopic {
-            name: name.into(),
-            settings: options.to_text(id),
-        })?;
-        self.topic(name)
-    }
-
-    pub(super) fn alter_on_all(
-        &self,
-        topic: &Topic,
-        change: impl FnOnce(TopicOptions) -> Result<TopicOptions>,
-    ) -> Result<()> {
-        let (seen, id) = (topic.options(), topic.id());
-        let options = change(seen)?;
-        self.change_all(Command::AlterTopic {
-            name: topic.name().into(),
-            seen: seen.to_text(id),
-            settings: options.to_text(id),
-        })
-    }
-
-    pub(super) fn delete_on_all(&self, topic: &Topic) -> Result<()> {
-        self.change_all(Command::DeleteTopic {
-            name: topic.name().into(),
-            topic_id: topic.id(),
-        })
-    }
-
-    fn change_all(&self, command: Command) -> Result<()> {
-        submit_and_wait(
-            &**self
-                .inner
-                .shared
-                .replication
-                .get()
-                .expect("the broker is one of several"),
-            command,
-        )
-        .map(drop)
+        Ok(())
     }
 }
 
@@ -174,39 +154,40 @@ impl WeakBroker {
     }
 }
 
-/// The cluster cannot go on here without the broker. Whoever still has one of its topics or partitions hears of that.
-#[cfg(feature = "cluster")]
+/// The node cannot go on without the broker, so the handles that are left have to fail.
 impl Drop for Inner {
     fn drop(&mut self) {
-        if let Some(replication) = self.shared.replication.get() {
-            replication.leave();
-            let partitions = self
-                .topics
-                .get_mut()
-                .values()
-                .flatten()
-                .flat_map(Topic::open_partitions);
-            partitions.for_each(|partition| partition.stop(&closed()));
+        if let Some(backend) = self.backend.get() {
+            backend.leave();
+            let topics = self.topics.get_mut().values().flatten();
+            topics.for_each(|topic| topic.disconnect(&closed()));
         }
     }
 }
 
-/// What a broker carries out in its turn when it is one of several. Each change may come again after a restart.
+/// For the node. After a restart, it may apply the same change of a topic again.
 #[cfg(feature = "cluster")]
 impl Broker {
     pub(crate) fn downgrade(&self) -> WeakBroker {
         WeakBroker(Arc::downgrade(&self.inner))
     }
 
-    /// Lets all changes go through `replication` from now on. No partition may be open yet. `number` is that of this broker.
-    pub(crate) fn replicate(&self, number: u32, replication: Arc<dyn Replication>) -> Result<()> {
+    /// Lets all changes go through the cluster from now on. `number` is that of this broker.
+    pub(crate) fn replicate(
+        &self,
+        number: u32,
+        replication: Arc<impl Backend + Replication + 'static>,
+    ) -> Result<()> {
         // What groups have committed while this broker was alone.
         let groups = self.loaded_groups()?;
         let _ = groups
             .offsets
             .replication
             .set((number, replication.clone()));
-        let _ = self.inner.shared.replication.set(replication);
+        self.inner.backend.get_or_init(|| replication);
+        for topic in self.open_topics()? {
+            self.connect_topic(&topic);
+        }
         Ok(())
     }
 
@@ -231,7 +212,7 @@ impl Broker {
         ))
     }
 
-    pub(crate) fn create_copy(&self, name: &str, id: u128, options: TopicOptions) -> Result<()> {
+    pub(crate) fn apply_creation(&self, name: &str, id: u128, options: TopicOptions) -> Result<()> {
         // All brokers have agreed on it.
         match self.create_here(name, id, options, usize::MAX) {
             Err(error)
@@ -245,7 +226,7 @@ impl Broker {
         Ok(())
     }
 
-    pub(crate) fn alter_copy(&self, name: &str, options: TopicOptions) -> Result<()> {
+    pub(crate) fn apply_alteration(&self, name: &str, options: TopicOptions) -> Result<()> {
         let topic = self.topic(name)?;
         // If this comes again, the topic may have more partitions already.
         let options = options.partitions(options.partitions.max(topic.partition_count()));
@@ -256,7 +237,7 @@ impl Broker {
         Ok(())
     }
 
-    pub(crate) fn delete_copy(&self, name: &str, id: u128) -> Result<()> {
+    pub(crate) fn apply_deletion(&self, name: &str, id: u128) -> Result<()> {
         let topic = unless(ErrorKind::NotFound, self.topic(name))?.filter(|topic| topic.id() == id);
         topic.map_or(Ok(()), |_| self.remove_topic(name).map(drop))
     }

@@ -144,7 +144,7 @@ impl Sweep {
         let mut count_left = SWEEP_STEP;
         for (topic, first) in topics.filter(|(topic, _)| topic.options().removes_records()) {
             for partition in random.choose_multiple(first..topic.partition_count(), count_left) {
-                let _ = topic.partition_here(partition);
+                let _ = topic.log(partition);
                 count_left -= 1;
             }
             if count_left == 0 {
@@ -167,7 +167,7 @@ impl Sweep {
                 .entry(name)
                 .or_insert(partition + 1);
         }
-        unless(ErrorKind::NotFound, topic.partition_here(partition)).map(drop)
+        unless(ErrorKind::NotFound, topic.log(partition)).map(drop)
     }
 }
 

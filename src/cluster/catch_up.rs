@@ -6,12 +6,12 @@
 use crate::cluster::context::Context;
 use crate::cluster::message::{CopiedRecords, Request};
 use crate::cluster::raft::state_machine::StateMachine;
+use crate::cluster::replica_log::ReplicaLog;
 use crate::cluster::rpc::timeout_for;
 use crate::cluster::state::State;
 use crate::cluster::state::shard::PartitionState;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::on_disk;
-use crate::partition::Partition;
 use crate::record::{BatchRef, FRAME_LEN};
 use crate::{ErrorKind, Result};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub(crate) struct CatchUp {
     context: Arc<Context>,
     shard: u32,
     machine: StateMachine,
-    /// Shared with the shard. Cleared when a partition is replaced, so that readers wait.
+    /// Shared with the shard. Cleared when a partition is replaced, so that readers fetch.
     is_ready: Arc<AtomicBool>,
     /// Whether a task is copying records from the leader.
     is_copying: AtomicBool,
@@ -123,7 +123,7 @@ impl CatchUp {
                 let copied = self
                     .context
                     .rpc
-                    .call::<CopiedRecords>(leader, Lane::Copies, &request, timeout)
+                    .call::<CopiedRecords>(leader, Lane::Fetch, &request, timeout)
                     .await;
                 self.timeout_count.fetch_add(1, Ordering::Relaxed);
                 let copied = copied?;
@@ -143,7 +143,7 @@ impl CatchUp {
     ) -> Result<()> {
         if copied.batches.is_empty() && copied.log_start < from {
             // The local partition must not start at `from`, which may be inside a batch.
-            bail!(Unavailable, "the other broker has deleted its copy");
+            bail!(Unavailable, "the other broker has deleted its replica");
         }
         let (metadata, broker) = (&self.context.metadata, self.context.broker.upgrade()?);
         let _writing = self.machine.begin_writing_alone()?;
@@ -157,7 +157,7 @@ impl CatchUp {
             // Only a batch that compaction has merged can start before the local log end. Do not
             // start below that end, because a restart may replay entries from there on.
             let first = first.map_or(begin, |batch| batch.base_offset().max(log_end));
-            let begin = || metadata.with_partition(&broker, key, |log| log.begin_copy(first));
+            let begin = || metadata.with_partition(&broker, key, |log| log.0.begin_at(first));
             match begin() {
                 // The partition has records, but the leader has deleted them all. So replace it by
                 // an empty one.
@@ -167,9 +167,9 @@ impl CatchUp {
                         .map(|name| broker.topic(&name))
                         .transpose()?;
                     if let Some(topic) = topic.filter(|topic| topic.id() == key.0) {
-                        // Readers of the new replica have to wait until it is complete.
+                        // Readers fetch from the leader until the new log is complete.
                         self.is_ready.store(false, Ordering::Release);
-                        topic.renew_copy(key.1, first)?;
+                        topic.renew_log(key.1, first)?;
                         tracing::warn!(
                             broker = self.context.tasks.broker,
                             shard = self.shard,
@@ -189,14 +189,14 @@ impl CatchUp {
             if let Some(previous) = &copied.previous {
                 log.ensure_same_batch(previous)?;
             }
-            log.set_copy_time(copied.time);
+            log.0.advance_time(copied.time);
             for (time, batch) in copied.batches {
                 let mut framed = vec![0; FRAME_LEN + batch.len()];
                 framed[FRAME_LEN..].copy_from_slice(&batch);
-                log.append_copy(&mut framed, Some(time))?;
+                log.append(&mut framed, Some(time))?;
             }
             if log.log_start_offset() < copied.log_start {
-                log.delete_here(copied.log_start)?;
+                log.delete_records(copied.log_start)?;
             }
             Ok(())
         })?;
@@ -205,16 +205,16 @@ impl CatchUp {
 }
 
 /// Reads batches of a partition from the offset `from` on, for a replica that is catching up.
-pub(crate) fn read_records(log: &Partition, from: u64) -> Result<CopiedRecords> {
+pub(crate) fn read_records(log: &ReplicaLog, from: u64) -> Result<CopiedRecords> {
     let log_start = log.log_start_offset();
     let mut batches = Vec::new();
-    let time = log.read_copy(from.max(log_start), COPY_BYTES, |batch| {
-        batches.push((batch.time, batch.bytes.to_vec().into()))
+    log.read_batches(from.max(log_start), COPY_BYTES, |time, batch| {
+        batches.push((time, batch.bytes.to_vec().into()))
     })?;
     let previous = from.checked_sub(1).map(|last| log.batch_summary(last));
     Ok(CopiedRecords {
         log_start,
-        time,
+        time: log.0.time(),
         previous: previous.transpose()?.flatten(),
         batches,
     })

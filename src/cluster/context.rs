@@ -59,7 +59,7 @@ pub(crate) struct NodeOptions {
     /// The interval of a leader's heartbeats. Followers start an election after two to four
     /// intervals without one.
     pub(crate) heartbeat: Duration,
-    /// A replica that is placed elsewhere and has no readers here is deleted after this time.
+    /// A replica that is placed elsewhere is deleted after this time.
     pub(crate) unneeded_max: Duration,
 }
 

@@ -6,6 +6,7 @@ use crate::cluster::context::{Context, MAINTENANCE_INTERVAL};
 use crate::cluster::description::{BrokerDescription, ClusterDescription, ShardDescription};
 use crate::cluster::message::Request;
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
+use crate::cluster::replica_log::ReplicaLog;
 use crate::cluster::router::Router;
 use crate::cluster::rpc::REQUEST_TIMEOUT;
 use crate::cluster::shard::{Shard, is_alive};
@@ -16,7 +17,6 @@ use crate::cluster::state::shard::PartitionState;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{BrokerInfo, Types, on_disk};
 use crate::replication::{CATALOG, Command, Detached};
-use crate::settings::Retention;
 use crate::{Error, ErrorKind, Result};
 use openraft::ChangeMembers;
 use openraft::alias::InstantOf;
@@ -176,7 +176,7 @@ impl Controller {
     }
 
     /// Moves the replica of a shard from one broker to another.
-    pub(crate) async fn move_copy(&self, shard: u32, source: u32, target: u32) -> Result<()> {
+    pub(crate) async fn move_replica(&self, shard: u32, source: u32, target: u32) -> Result<()> {
         let placement = self.context.metadata.placement().brokers;
         let Some(seen) = placement.get(&shard) else {
             bail!(NotFound, "there is no shard {shard}");
@@ -492,10 +492,7 @@ impl Controller {
             let before = self.context.metadata.with_partition(
                 &broker,
                 (topic_id, partition),
-                |log| match log.settings().retention {
-                    Retention::Forever => Ok(0),
-                    retention => log.expired_before(retention),
-                },
+                ReplicaLog::expired_before,
             );
             match before {
                 Ok(None) => drop(deleted.insert(topic_id)),

@@ -6,9 +6,12 @@ use serde_bytes::ByteBuf;
 use crate::cluster::codec::mirror;
 use crate::cluster::command::Proposal;
 
+use crate::cluster::replica_log::BatchSummary;
 use crate::cluster::types::{BrokerInfo, ClusterId, LogId, Types, Vote};
-use crate::partition::BatchSummary;
+use crate::log::{FetchLimits, Fetched, OffsetQuery, Offsets};
+use crate::partition::AtEnd;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use std::sync::Arc;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -49,6 +52,52 @@ pub(crate) enum Request {
     /// Asks the leader of a shard for a [`Digest`](crate::cluster::state::Digest) that covers all
     /// entries committed so far.
     Digest(u32),
+    /// A read for the leader of a partition. The response is a `Result` with a [`ReadResponse`], or
+    /// `None` if the receiver cannot answer.
+    Read(ReadRequest),
+    /// Asks for the number of a shard's leader, if there is one, and for the leader epoch.
+    Leadership(u32),
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct ReadRequest {
+    pub(crate) topic_id: u128,
+    pub(crate) partition: u32,
+    pub(crate) query: Query,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum Query {
+    Fetch {
+        from: u64,
+        limits: FetchLimits,
+        at_end: AtEnd,
+    },
+    Offsets(OffsetQuery),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ReadResponse {
+    pub(crate) offsets: Offsets,
+    /// What a fetch has found.
+    #[serde(with = "serde_bytes")]
+    pub(crate) batches: Vec<u8>,
+}
+
+impl From<&ReadResponse> for Offsets {
+    fn from(response: &ReadResponse) -> Self {
+        response.offsets
+    }
+}
+
+impl From<&ReadResponse> for Fetched {
+    fn from(response: &ReadResponse) -> Self {
+        Self {
+            batches: Arc::new(response.batches.clone()),
+            log_start: response.offsets.log_start,
+            log_end: response.offsets.log_end,
+        }
+    }
 }
 
 /// A request of a leader or a candidate to another replica.

@@ -6,8 +6,8 @@
 
 use crate::Result;
 use crate::broker::Broker;
+use crate::cluster::replica_log::ReplicaLog;
 use crate::cluster::state::State;
-use crate::partition::Partition;
 use crate::replication::shard_of;
 use crate::wait::Watermark;
 use parking_lot::Mutex;
@@ -101,6 +101,14 @@ impl Metadata {
             .map(|(name, _)| name.clone())
     }
 
+    /// The id of the topic with this name.
+    pub(crate) fn id(&self, name: &str) -> Option<u128> {
+        let topics = self.topics.lock();
+        topics
+            .iter()
+            .find_map(|(id, (other, _))| (**other == *name).then_some(*id))
+    }
+
     /// How many partitions a topic has. `None`: as for [`Metadata::name`].
     pub(crate) fn partition_count(&self, topic_id: u128) -> Option<u32> {
         self.topics.lock().get(&topic_id).map(|(_, count)| *count)
@@ -123,7 +131,7 @@ impl Metadata {
         &self,
         broker: &Broker,
         (topic_id, partition): (u128, u32),
-        act: impl FnOnce(&Partition) -> Result<T>,
+        act: impl FnOnce(&ReplicaLog) -> Result<T>,
     ) -> Result<Option<T>> {
         let Some(name) = self.name(topic_id) else {
             return Ok(None);
@@ -133,7 +141,7 @@ impl Metadata {
             if topic.id() != topic_id {
                 bail!(NotFound, "topic {name} is another one now");
             }
-            topic.partition_here(partition)
+            topic.log(partition).map(ReplicaLog)
         };
         match open().and_then(|log| act(&log)) {
             // The topic was deleted meanwhile.

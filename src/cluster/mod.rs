@@ -6,10 +6,12 @@
 
 // Each module uses only those below it, and a test checks that.
 //
+//     backend       what a broker and its partitions use: the `Backend` and each `Route`
 //     node          starts and stops the parts below, and dispatches requests
 //     bootstrap     founds or joins a cluster
 //     replicas      opens, verifies and deletes the replicas on this broker
 //     controller    placement, removal of brokers, timers
+//     reads         fetches and offsets at the leader, for brokers without the records
 //     router        finds leaders, and sends proposals to them
 //     shards        the open replicas
 //     shard         one Raft group
@@ -23,12 +25,14 @@
 //     message       the requests
 //     description   what `Cluster::describe` returns
 //     state/        the replicated state: plain data, no disk
+//     replica_log   the log of a partition in a replica
 //     types         openraft's types, and the runtime
 //     sim_runtime   the runtime of the unit tests, on which time is simulated
 //     command       proposals, and the outcomes of commands
 //     codec         the encoding: CBOR through serde
 //     transport/    frames from one broker to another
 
+mod backend;
 mod bootstrap;
 mod catch_up;
 mod codec;
@@ -42,6 +46,8 @@ mod metadata;
 mod node;
 mod proposals;
 mod raft;
+mod reads;
+mod replica_log;
 mod replicas;
 mod router;
 mod rpc;
@@ -61,26 +67,20 @@ pub use transport::tls::Tls;
 pub use transport::{Inbox, Lane, Transport};
 
 use crate::broker::{Broker, BrokerOptions, Peers};
+use crate::cluster::backend::{NodeCell, node};
 use crate::cluster::codec::{Mirrored, Wire};
 use crate::cluster::context::{JournalSizes, NodeOptions};
 use crate::cluster::message::{Greeting, Request};
-use crate::cluster::node::Node;
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::transport::tcp::Tcp;
 use crate::cluster::types::{BrokerInfo, LEVEL};
-use crate::replication::{Command, Done, Replication, shard_for, shard_of};
 use crate::{Error, ErrorKind, Result};
-use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, OnceLock, Weak};
-use std::task::Waker;
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, OnceLock};
 
-/// How long [`Broker::close`] waits for commands that are not applied yet.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+use std::time::{Duration, Instant};
 
 /// The cluster that a broker belongs to, for [`BrokerOptions::cluster`]. Clones are the same.
 ///
@@ -104,9 +104,6 @@ pub struct Cluster {
     /// The runtime of the node, which is set at the same time.
     runtime: Arc<OnceLock<tokio::runtime::Handle>>,
 }
-
-/// The node, as long as its thread runs.
-type NodeCell = Arc<OnceLock<Weak<Node>>>;
 
 impl Cluster {
     /// A cluster whose brokers reach each other by `transport`.
@@ -278,7 +275,7 @@ impl Cluster {
     /// ```no_run
     /// # let cluster = annals::cluster::Cluster::tcp(1, "10.0.0.1:7400");
     /// // Broker 4 takes over the replica of shard 1 from broker 2.
-    /// cluster.move_copy(1, 2, 4)?;
+    /// cluster.move_replica(1, 2, 4)?;
     /// # Ok::<(), annals::Error>(())
     /// ```
     ///
@@ -287,9 +284,9 @@ impl Cluster {
     /// - `InvalidInput`: the first broker has no replica, or the second one has one already or does
     ///   not exist.
     /// - `Unavailable`, `OutcomeUnknown`: no majority of the brokers has responded.
-    pub fn move_copy(&self, shard: u32, from: u32, to: u32) -> Result<()> {
+    pub fn move_replica(&self, shard: u32, from: u32, to: u32) -> Result<()> {
         let node = node(&self.node)?;
-        self.run(async move { node.controller.move_copy(shard, from, to).await })
+        self.run(async move { node.controller.move_replica(shard, from, to).await })
     }
 
     /// Runs work on the thread of the cluster. The caller may be on a runtime of its own, which
@@ -306,11 +303,6 @@ impl Cluster {
             .spawn(async move { sender.send(work.await) });
         receiver.recv().map_err(|_| closed())?
     }
-}
-
-fn node(cell: &NodeCell) -> Result<Arc<Node>> {
-    let closed = || error!(Closed, "the broker of this cluster is not open");
-    cell.get().and_then(Weak::upgrade).ok_or_else(closed)
 }
 
 impl BrokerOptions {
@@ -341,84 +333,12 @@ impl BrokerOptions {
     }
 }
 
-/// The [`Replication`] through which a broker and its partitions use the node.
-struct Handle {
-    node: NodeCell,
-    thread: Mutex<Option<JoinHandle<()>>>,
-}
-
-impl Replication for Handle {
-    fn submit(&self, command: Command, done: Arc<dyn Done>) -> Result<()> {
-        let node = node(&self.node)?;
-        if let Command::Append { topic_id, .. } | Command::DeleteRecords { topic_id, .. } = &command
-            && node.context.metadata.name(*topic_id).is_none()
-        {
-            bail!(NotFound, "the topic was deleted");
-        }
-        node.context
-            .proposals(shard_for(&command))
-            .submit(command, done)
-    }
-
-    fn wait_for_room(&self, topic_id: u128, partition: u32, timeout: Duration) -> Result<()> {
-        node(&self.node)?
-            .context
-            .proposals(shard_of(topic_id, partition))
-            .wait_for_room(timeout)
-    }
-
-    fn has_replica(&self, topic_id: u128, partition: u32) -> bool {
-        node(&self.node).is_ok_and(|node| node.shards.has_replica(shard_of(topic_id, partition)))
-    }
-
-    fn poll_replica(&self, topic_id: u128, partition: u32, waker: &Waker) -> Result<bool> {
-        node(&self.node)?
-            .replicas
-            .poll_replica(shard_of(topic_id, partition), waker)
-    }
-
-    fn close(&self) -> Result<()> {
-        let mut result = Ok(());
-        if let Ok(node) = node(&self.node) {
-            let end = Instant::now() + CLOSE_TIMEOUT;
-            // Count the failures first, because one queue may fail while this waits for another.
-            let proposal_queues: Vec<_> = node
-                .context
-                .proposal_queues()
-                .iter()
-                .map(|proposals| (proposals, proposals.failures()))
-                .collect();
-            for (proposals, failures) in proposal_queues {
-                if !proposals
-                    .wait_until_empty(failures, end.saturating_duration_since(Instant::now()))
-                {
-                    result = Err(error!(
-                        OutcomeUnknown,
-                        "the other brokers have not acknowledged all records and commits within \
-                         {CLOSE_TIMEOUT:?}"
-                    ));
-                }
-            }
-        }
-        self.leave();
-        if let Some(thread) = self.thread.lock().take() {
-            // A panic of the thread was reported by the panic hook.
-            let _ = thread.join();
-        }
-        result
-    }
-
-    fn leave(&self) {
-        if let Ok(node) = node(&self.node) {
-            node.context.stop();
-        }
-    }
-}
-
 impl Peers for Cluster {
     #[cfg(not(test))]
     fn join(&self, broker: &Broker) -> Result<()> {
         use crate::broker::CLUSTER_DIRECTORY;
+        use crate::cluster::backend::Handle;
+        use crate::cluster::node::Node;
         use crate::cluster::types::Types;
         use crate::replication::CATALOG;
         use openraft::type_config::TypeConfigExt;
@@ -428,10 +348,7 @@ impl Peers for Cluster {
                 "a `Cluster` is for one broker, which is opened once"
             );
         }
-        let handle = Arc::new(Handle {
-            node: self.node.clone(),
-            thread: Mutex::new(None),
-        });
+        let handle = Handle::new(self.node.clone(), PROPOSAL_TIMEOUT);
         broker.replicate(self.options.member.number, handle.clone())?;
         let (cluster, weak, random) = (
             self.clone(),
@@ -598,17 +515,17 @@ impl Remote {
         self.call(&Request::Describe)
     }
 
-    /// Moves the replica of a shard, as [`Cluster::move_copy`] does.
+    /// Moves the replica of a shard, as [`Cluster::move_replica`] does.
     ///
     /// ```no_run
     /// // Broker 4 takes over the replica of shard 1 from broker 2.
-    /// annals::cluster::Remote::connect("10.0.0.1:7400", None)?.move_copy(1, 2, 4)?;
+    /// annals::cluster::Remote::connect("10.0.0.1:7400", None)?.move_replica(1, 2, 4)?;
     /// # Ok::<(), annals::Error>(())
     /// ```
     ///
     /// # Errors
-    /// As for [`Cluster::move_copy`].
-    pub fn move_copy(&self, shard: u32, from: u32, to: u32) -> Result<()> {
+    /// As for [`Cluster::move_replica`].
+    pub fn move_replica(&self, shard: u32, from: u32, to: u32) -> Result<()> {
         self.call::<Mirrored<_>>(&Request::Move(shard, from, to))?.0
     }
 

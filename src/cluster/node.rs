@@ -8,6 +8,7 @@ use crate::cluster::context::{Context, NodeOptions, RETRY_PAUSE};
 use crate::cluster::controller::Controller;
 use crate::cluster::message::Request;
 use crate::cluster::raft::hard_state::HardStateFile;
+use crate::cluster::reads::Reads;
 use crate::cluster::replicas::{OLD, Replicas, remove_shard};
 use crate::cluster::router::Router;
 use crate::cluster::rpc::Incoming;
@@ -27,7 +28,8 @@ pub(crate) struct Node {
     pub(crate) shards: Arc<Shards>,
     pub(crate) controller: Arc<Controller>,
     pub(crate) replicas: Arc<Replicas>,
-    router: Arc<Router>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) reads: Arc<Reads>,
     bootstrap: Bootstrap,
 }
 
@@ -88,6 +90,7 @@ impl Node {
         );
         let node = Arc::new(Self {
             bootstrap: Bootstrap::new(context.clone(), shards.clone()),
+            reads: Arc::new(Reads::new(context.clone(), shards.clone(), router.clone())),
             context,
             shards,
             router,
@@ -129,7 +132,9 @@ impl Node {
         self.bootstrap.join_catalog().await?;
         for shard in CATALOG..=*data_shards().end() {
             self.context.spawn(self.router.clone().send_all(shard));
+            self.context.spawn(self.router.clone().watch_leader(shard));
         }
+        self.context.spawn(self.reads.clone().send_all());
         self.context.spawn(self.replicas.clone().watch_failures());
         let catalog = self.shards.catalog();
         self.replicas.spawn_tasks(&catalog);
@@ -166,6 +171,7 @@ impl Node {
             .proposal_queues()
             .iter()
             .for_each(|proposals| proposals.close(left.clone()));
+        self.reads.close();
         self.context.rpc.close();
         self.context.metadata.close();
         for shard in self.shards.all() {
@@ -212,6 +218,27 @@ impl Node {
                 let leader = shard.and_then(|shard| shard.leader_address());
                 rpc.respond(&incoming, Lane::Control, Some(leader));
             }
+            Request::Leadership(number) => {
+                let leads = self
+                    .shards
+                    .get(number)
+                    .is_some_and(|shard| shard.raft.is_leader());
+                rpc.respond(
+                    &incoming,
+                    Lane::Control,
+                    leads.then(|| self.router.leadership(number)),
+                );
+            }
+            Request::Read(request) => {
+                let response = self.reads.answer(request).await;
+                let has_records = matches!(&response, Some(Ok(read)) if !read.batches.is_empty());
+                let lane = if has_records {
+                    Lane::Fetch
+                } else {
+                    Lane::Control
+                };
+                rpc.respond(&incoming, lane, Some(Mirrored(response)));
+            }
             Request::IsMoving(number) => {
                 let leader = self
                     .shards
@@ -234,7 +261,7 @@ impl Node {
                 rpc.respond(&incoming, Lane::Control, response);
             }
             Request::Move(shard, source, target) => {
-                let response = self.controller.move_copy(shard, source, target).await;
+                let response = self.controller.move_replica(shard, source, target).await;
                 rpc.respond(&incoming, Lane::Control, Some(Mirrored(response)));
             }
             Request::Describe => {
@@ -290,7 +317,7 @@ impl Node {
                 self.context
                     .tasks
                     .report(shard, "read for another replica", result);
-                rpc.respond(&incoming, Lane::Copies, copied.ok().flatten());
+                rpc.respond(&incoming, Lane::Fetch, copied.ok().flatten());
             }
         }
     }

@@ -8,6 +8,7 @@ use crate::cluster::events::watch_shard;
 use crate::cluster::message::Request;
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::raft::state_machine::initial_state;
+use crate::cluster::replica_log::ReplicaLog;
 use crate::cluster::router::Router;
 use crate::cluster::rpc::REQUEST_TIMEOUT;
 use crate::cluster::shard::Shard;
@@ -18,14 +19,11 @@ use crate::cluster::types::{Types, on_disk};
 use crate::disk::Directory;
 use crate::error::unless;
 use crate::replication::{CATALOG, Command, data_shards, diverged, shard_of};
-use crate::wait::Watermark;
 use crate::{Activity, Error, ErrorKind, Result};
 use openraft::type_config::TypeConfigExt;
-use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::Waker;
 use std::time::Duration;
 
 /// The suffix of a shard's directory while it is being removed.
@@ -43,13 +41,6 @@ pub(crate) struct Replicas {
     shards: Arc<Shards>,
     router: Arc<Router>,
     controller: Arc<Controller>,
-    /// The shards that are read on this broker. They get a replica here, whatever the placement
-    /// says.
-    read_here: Mutex<BTreeSet<u32>>,
-    /// By shard: why the last attempt to open it has failed.
-    open_errors: Mutex<BTreeMap<u32, Error>>,
-    /// Grows when a replica has caught up or has failed. Readers wait for it.
-    arrivals: Watermark,
 }
 
 impl Replicas {
@@ -64,38 +55,7 @@ impl Replicas {
             shards,
             router,
             controller,
-            read_here: Mutex::default(),
-            open_errors: Mutex::default(),
-            arrivals: Watermark::default(),
         }
-    }
-
-    /// Whether this broker has all records of a shard. If not, it creates a replica, and calls
-    /// `waker` when that has caught up.
-    ///
-    /// # Errors
-    /// `Diverged` if the replica differs from the cluster. `Poisoned` if it has failed before it
-    /// caught up. The error of the disk, as long as the replica cannot be created.
-    pub(crate) fn poll_replica(&self, number: u32, waker: &Waker) -> Result<bool> {
-        // Note the reader even if the replica is here, so that it stays when the placement changes.
-        self.read_here.lock().insert(number);
-        let open_error = || self.open_errors.lock().get(&number).cloned();
-        let error = || {
-            self.shards
-                .failure(number)
-                .map(|error| poisoned(&error))
-                .or_else(open_error)
-        };
-        let look = || {
-            if self.shards.has_replica(number) && !self.shards.has_diverged(number) {
-                Some(Ok(true))
-            } else {
-                error().map(Err)
-            }
-        };
-        self.arrivals
-            .poll_for(Some(waker), look)
-            .unwrap_or(Ok(false))
     }
 
     /// Whether all replicas that are placed on this broker have caught up.
@@ -117,11 +77,6 @@ impl Replicas {
                 .contains(&self.context.options.member.number)
     }
 
-    /// Whether a shard is placed on this broker, or is read here.
-    fn needs(&self, number: u32) -> bool {
-        self.is_placed_here(number) || self.read_here.lock().contains(&number)
-    }
-
     /// Opens a shard, if this broker needs it.
     pub(crate) async fn open_shard(self: &Arc<Self>, number: u32) -> Result<()> {
         if !self.shards.has_replica(CATALOG) {
@@ -138,11 +93,9 @@ impl Replicas {
                     (self.context.directory.clone(), self.context.broker.clone());
                 on_disk(move || remove_shard(&*directory, &broker.upgrade()?, number)).await?;
             }
-            let is_read = self.read_here.lock().contains(&number);
             // The shard may still need the vote of a replica that is placed elsewhere by now.
             let is_present = names.contains(&number.to_string());
             if !(is_founder
-                || is_read
                 || is_present
                 || placement.brokers.contains_key(&number) && self.is_placed_here(number))
             {
@@ -199,16 +152,10 @@ impl Replicas {
             // Work that fails is retried in the next round.
             for number in data_shards() {
                 let opened = self.open_shard(number).await;
-                if let Err(error) = &opened {
-                    self.open_errors.lock().insert(number, error.clone());
-                    self.arrivals.increment();
-                } else {
-                    self.open_errors.lock().remove(&number);
-                }
                 self.context
                     .tasks
                     .report(number, "open the replica", opened);
-                if self.needs(number) {
+                if self.is_placed_here(number) {
                     unneeded_since.remove(&number);
                 } else if let Some(shard) = self.shards.get(number)
                     && Types::now() - *unneeded_since.entry(number).or_insert_with(Types::now)
@@ -247,10 +194,8 @@ impl Replicas {
                 return false;
             }
         }
-        // A reader may have started meanwhile. This lock makes later readers wait for a new
-        // replica.
-        let read_here = self.read_here.lock();
-        !read_here.contains(&shard.number) && self.shards.remove(shard.number)
+        // Readers fetch from the leader from here on.
+        self.shards.remove(shard.number)
     }
 
     /// Deletes the replica of a shard, if the leader agrees.
@@ -260,7 +205,7 @@ impl Replicas {
             shard.is_silent.store(false, Ordering::Release);
             // The replica may have been removed anyway, and gets no entries until it has joined
             // again.
-            return if self.needs(number) {
+            return if self.is_placed_here(number) {
                 self.router.join_again(shard).await
             } else {
                 Ok(())
@@ -308,7 +253,7 @@ impl Replicas {
     async fn follow(self: Arc<Self>, shard: Arc<Shard>) {
         // The replica may be deleted before it has become a member.
         while !shard.is_member() && shard.ensure_running().is_ok() {
-            if self.needs(shard.number)
+            if self.is_placed_here(shard.number)
                 && let Some(leader) = self.router.leader_of(shard.number).await
             {
                 let request =
@@ -368,7 +313,6 @@ impl Replicas {
             Types::sleep(RETRY_PAUSE).await;
         }
         shard.is_ready.store(true, Ordering::Release);
-        self.arrivals.increment();
         tracing::info!(broker, shard = number, "a replica has caught up");
     }
 
@@ -450,7 +394,6 @@ impl Replicas {
                         if stopped_at.insert(number, now).is_none() {
                             self.report_stop(number, &error);
                         }
-                        self.arrivals.increment();
                         let (replicas, error) = (self.clone(), error.clone());
                         // Readers of these partitions would otherwise wait for ever. An error means
                         // that the broker is closed.
@@ -482,10 +425,10 @@ impl Replicas {
         let (broker, error) = (self.context.broker.upgrade()?, poisoned(error));
         for topic in broker.open_topics()? {
             let logs = topic
-                .open_partitions()
+                .open_logs()
                 .into_iter()
-                .filter(|log| shard_of(topic.id(), log.id().partition) == shard);
-            logs.for_each(|log| log.stop(&error));
+                .filter(|log| shard_of(topic.id(), log.id.partition) == shard);
+            logs.for_each(|log| ReplicaLog(log).stop(&error));
         }
         Ok(())
     }
@@ -504,7 +447,7 @@ pub(crate) fn remove_shard(directory: &dyn Directory, broker: &Broker, number: u
         };
         let mut partitions = (0..topic.partition_count())
             .filter(|partition| shard_of(topic.id(), *partition) == number);
-        let renewed = partitions.try_for_each(|partition| topic.renew_copy(partition, 0));
+        let renewed = partitions.try_for_each(|partition| topic.renew_log(partition, 0));
         unless(ErrorKind::NotFound, topic.check())?.map_or(Ok(()), |()| renewed)?;
     }
     // Remove the directory last, because it marks the deletion as unfinished.
@@ -512,7 +455,7 @@ pub(crate) fn remove_shard(directory: &dyn Directory, broker: &Broker, number: u
 }
 
 /// The error that the users of a failed replica get.
-fn poisoned(error: &Error) -> Error {
+pub(crate) fn poisoned(error: &Error) -> Error {
     if error.kind() == ErrorKind::Diverged {
         // Opening the broker again would not help.
         return error.clone();

@@ -1,6 +1,7 @@
 //! Finds the leader of each shard, and sends the proposals of this broker to it.
 
 use crate::Result;
+use crate::broker::{Leaders, Leadership};
 use crate::cluster::command::Proposal;
 use crate::cluster::context::{Context, RETRY_PAUSE};
 use crate::cluster::message::Request;
@@ -10,11 +11,18 @@ use crate::cluster::shards::Shards;
 use crate::cluster::state::Session;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::Types;
+use crate::replication::{CATALOG, data_shards};
 use openraft::async_runtime::Select2;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+/// A broker without a replica of a shard asks for its leader after this many ticks.
+const LEADERSHIP_TICKS: u32 = 5;
+
+/// The number of the broker that leads a shard, if one does, and the leader epoch.
+pub(crate) type LeaderAndEpoch = (Option<u32>, u32);
 
 /// Finds the leaders of shards, and sends proposals to them.
 pub(crate) struct Router {
@@ -22,6 +30,8 @@ pub(crate) struct Router {
     shards: Arc<Shards>,
     /// The last known leader of each shard whose local replica is missing or knows no leader.
     leaders: Mutex<BTreeMap<u32, String>>,
+    /// By shard, for clients. [`Router::watch_leader`] keeps it up to date.
+    leadership: Mutex<BTreeMap<u32, LeaderAndEpoch>>,
 }
 
 impl Router {
@@ -30,6 +40,7 @@ impl Router {
             context,
             shards,
             leaders: Mutex::default(),
+            leadership: Mutex::default(),
         }
     }
 
@@ -86,7 +97,7 @@ impl Router {
     }
 
     /// Waits until a shard has another leader than the one at this address.
-    async fn wait_for_next_leader(&self, number: u32, address: &str) {
+    pub(crate) async fn wait_for_next_leader(&self, number: u32, address: &str) {
         loop {
             Types::sleep(REQUEST_TIMEOUT).await;
             self.forget_leader(number);
@@ -158,6 +169,93 @@ impl Router {
             .call::<Option<String>>(&leader, Lane::Control, &request, REQUEST_TIMEOUT)
             .await
             .map(drop)
+    }
+
+    /// The leaders of all shards, as they were a moment ago.
+    pub(crate) fn leaders(&self) -> Leaders {
+        let describe = |number| {
+            let (leader, epoch) = self.leadership(number);
+            let replicas = self.shards.wanted(number).into_iter().collect();
+            (
+                number,
+                Leadership {
+                    leader,
+                    epoch,
+                    replicas,
+                },
+            )
+        };
+        Leaders {
+            cluster_id: self.context.rpc.cluster().map(|cluster| cluster.0),
+            this_broker: self.context.options.member.number,
+            brokers: self.shards.brokers().into_iter().collect(),
+            controller: self.leadership(CATALOG).0,
+            shards: data_shards().map(describe).collect(),
+        }
+    }
+
+    pub(crate) fn leadership(&self, number: u32) -> LeaderAndEpoch {
+        self.leadership
+            .lock()
+            .get(&number)
+            .copied()
+            .unwrap_or_default()
+    }
+
+    /// Follows the leadership of a shard, in the local replica or by asking the leader.
+    pub(crate) async fn watch_leader(self: Arc<Self>, number: u32) {
+        // The author of the last applied entry. The epoch changes only with it.
+        let mut author = None;
+        loop {
+            let (_, mut epoch) = self.leadership(number);
+            let (leader, ticks) = match self.shards.get(number) {
+                Some(shard) if shard.is_member() && shard.ensure_running().is_ok() => {
+                    let metrics = shard.metrics();
+                    let last = metrics.last_applied.map(|entry| entry.leader_id);
+                    if std::mem::replace(&mut author, last) != last {
+                        epoch = epoch.max(shard.machine.with_state(|state| state.epoch).await);
+                    }
+                    let members = metrics.membership_config.membership();
+                    let leader = metrics
+                        .current_leader
+                        .filter(|node| *node != shard.id || shard.has_majority());
+                    (
+                        leader.and_then(|node| Some(members.get_node(&node)?.number)),
+                        1,
+                    )
+                }
+                _ => {
+                    let (leader, its_epoch) =
+                        self.ask_for_leadership(number).await.unwrap_or_default();
+                    epoch = epoch.max(its_epoch);
+                    (
+                        leader,
+                        if leader.is_some() {
+                            LEADERSHIP_TICKS
+                        } else {
+                            1
+                        },
+                    )
+                }
+            };
+            self.leadership.lock().insert(number, (leader, epoch));
+            for _ in 0..ticks {
+                self.context.tick().await;
+            }
+        }
+    }
+
+    async fn ask_for_leadership(&self, number: u32) -> Option<LeaderAndEpoch> {
+        let (address, request) = (self.leader_of(number).await?, Request::Leadership(number));
+        let response = self
+            .context
+            .rpc
+            .call(&address, Lane::Control, &request, REQUEST_TIMEOUT);
+        // Only the leader responds.
+        response
+            .await
+            .inspect_err(|_| self.forget_leader(number))
+            .ok()
     }
 
     /// Drops the cached leader of a shard, so that the next request looks it up again.

@@ -258,12 +258,30 @@ impl Shard {
 
     /// The digest of all entries that are committed by now. `None` unless this replica leads.
     pub(crate) async fn leader_digest(&self) -> Option<Digest> {
-        let confirmed = self.raft.ensure_linearizable(ReadPolicy::ReadIndex);
-        Types::timeout(REQUEST_TIMEOUT, confirmed)
-            .await
-            .ok()?
-            .ok()?;
+        if !self.pass_read_barrier().await {
+            return None;
+        }
         Some(self.machine.with_state(State::digest).await)
+    }
+
+    /// Confirms with a majority that this replica leads, and waits until it has applied all entries
+    /// that are committed by now. Returns `false` if that was not possible.
+    pub(crate) async fn pass_read_barrier(&self) -> bool {
+        let confirmed = self.raft.ensure_linearizable(ReadPolicy::ReadIndex);
+        matches!(Types::timeout(REQUEST_TIMEOUT, confirmed).await, Ok(Ok(_)))
+    }
+
+    /// Whether this replica leads, and most voters have responded to it recently.
+    pub(crate) fn has_majority(&self) -> bool {
+        let metrics = self.metrics();
+        let is_heard = |node: &&u64| **node == self.id || is_alive(&metrics, **node);
+        let mut configs = metrics
+            .membership_config
+            .membership()
+            .get_joint_config()
+            .iter();
+        self.raft.is_leader()
+            && configs.all(|voters| 2 * voters.iter().filter(is_heard).count() > voters.len())
     }
 
     pub(crate) fn metrics(&self) -> RaftMetrics<Types> {
@@ -587,7 +605,7 @@ impl Shard {
         };
         let next = voters(&all, &stay, &ready);
         if next != present || members.get_joint_config().len() > 1 {
-            // A demoted voter stays as a learner, because it may have readers. It leaves by itself.
+            // A demoted voter stays as a learner, and leaves by itself.
             self.raft
                 .change_membership(next, true)
                 .await

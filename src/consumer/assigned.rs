@@ -2,12 +2,13 @@
 
 use super::options::{ConsumerOptions, Reset, StartAt};
 use super::unfinished::Unfinished;
-use crate::broker::Broker;
+
+use crate::error::unless;
 use crate::group::Group;
 use crate::group::members::{MemberId, Members, Owner};
-use crate::log::Reader;
-use crate::partition::Partition;
-use crate::receipt::Durability;
+use crate::log::{OffsetQuery, Offsets};
+use crate::partition::{Partition, Reader};
+use crate::receipt::{Durability, Receipt};
 use crate::record::{Records, TopicPartition};
 use crate::schedule::Work;
 use crate::{Error, ErrorKind, Result, wait};
@@ -41,8 +42,8 @@ pub(super) struct Assigned {
     pub(super) must_commit: bool,
     /// The log was truncated here, before `position`, after the group had committed that position.
     pub(super) truncated_at: Option<u64>,
-    /// The level that a record needs: that of the consumer if it has one, or that of the topic.
-    level: Durability,
+    /// The query for where to begin, while only the leader can tell and has not responded.
+    lookup: Option<(Partition, Receipt<Offsets>)>,
     /// Reads `log`, and goes on behind `rest`.
     pub(super) reader: Option<Reader>,
     /// What was read and did not fit into a poll.
@@ -86,16 +87,17 @@ impl Assigned {
             .offsets
             .committed(&group.name, &self.partition, self.topic_id)?
             .offset;
-        (self.log.as_ref()?.log_start_offset()..=self.position)
+        (self.log.as_ref()?.known_offsets().start..=self.position)
             .contains(&offset)
             .then_some(offset)
     }
 
     /// The durable end of the log, if the start is not committed yet and lies behind it.
-    pub(super) fn durable_start(&self, broker: &Broker) -> Option<(TopicPartition, u64)> {
-        let log = self.log.as_ref().filter(|log| {
-            self.committed.is_none() && !log.is_replicated() && self.can_commit(broker)
-        })?;
+    pub(super) fn durable_start(&self) -> Option<(TopicPartition, u64)> {
+        let log = self
+            .log
+            .as_ref()
+            .filter(|log| self.committed.is_none() && !log.is_replicated() && self.can_commit())?;
         Some((self.partition.clone(), log.durable_offset()))
             .filter(|(_, durable)| *durable < self.position)
     }
@@ -109,39 +111,13 @@ impl Assigned {
                 .is_some_and(|log| !log.is_replicated() && self.position > log.log_end_offset())
     }
 
-    /// Whether the log is an old copy: it was closed, and its cluster still has the topic.
-    pub(super) fn is_replaced(&self, broker: &Broker) -> bool {
-        let is_old = self
-            .log
-            .as_ref()
-            .is_some_and(|log| log.is_replicated() && log.is_closed());
-        is_old
-            && broker
-                .find_topic(&self.partition.topic)
-                .is_ok_and(|topic| topic.id() == self.topic_id)
-    }
-
-    /// The end of the log. A partition that is paused keeps an old copy, whose end stands still.
-    pub(super) fn log_end(&self, broker: &Broker) -> Option<u64> {
-        if self.is_replaced(broker) {
-            let topic = broker.find_topic(&self.partition.topic).ok()?;
-            return Some(
-                topic
-                    .partition_here(self.partition.partition)
-                    .ok()?
-                    .log_end_offset(),
-            );
-        }
-        self.log.as_ref().map(Partition::log_end_offset)
-    }
-
     /// Whether the log was closed for good, for example because its topic was deleted.
-    pub(super) fn is_gone(&self, broker: &Broker) -> bool {
-        self.log.as_ref().is_some_and(Partition::is_closed) && !self.is_replaced(broker)
+    pub(super) fn is_gone(&self) -> bool {
+        self.log.as_ref().is_some_and(Partition::is_closed)
     }
 
-    pub(super) fn can_commit(&self, broker: &Broker) -> bool {
-        self.log.is_some() && !self.is_cut() && !self.is_gone(broker)
+    pub(super) fn can_commit(&self) -> bool {
+        self.log.is_some() && !self.is_cut() && !self.is_gone()
     }
 
     /// Whether the group knows that the topic was deleted. The member loses the partition with its next poll, and gets no error.
@@ -184,23 +160,18 @@ impl Assigned {
         } else {
             committed.unwrap_or(0)
         };
-        #[cfg(feature = "cluster")]
-        if !topic
-            .partition_here(self.partition.partition)?
-            .poll_copy(&self.signal.clone().into())?
-        {
-            // Only other brokers have the records, and a poll does not wait for a part of its partitions.
-            self.is_idle = true;
-            return Ok(());
-        }
-        let log = topic.partition_here(self.partition.partition)?;
+        let log = topic.open_partition(self.partition.partition)?;
         let start = self
             .start
             .or(committed.map(StartAt::Offset))
             .unwrap_or(options.start_at);
-        self.level = options.read_level.unwrap_or(topic.options().read_level);
-        (self.topic_id, self.reader) =
-            (topic.id(), Some(log.read(self.position).level(self.level)));
+        let Some(start) = self.look_up(&log, start)? else {
+            // A poll does not wait for one of its partitions.
+            self.is_idle = true;
+            return Ok(());
+        };
+        let level = options.read_level.unwrap_or(topic.options().read_level);
+        (self.topic_id, self.reader) = (topic.id(), Some(log.read(self.position).level(level)));
         self.log = Some(log);
         self.seek(start).inspect_err(|_| self.log = None)?;
         if let (None, Some(commit), Some(reader)) = (self.start, commit, &mut self.reader) {
@@ -212,14 +183,47 @@ impl Assigned {
         Ok(())
     }
 
-    /// Opens the partition again, and goes on where it was.
-    pub(super) fn forget_log(&mut self) {
-        (self.start, self.log, self.reader) = (Some(StartAt::Offset(self.position)), None, None);
+    /// Turns `start` into an offset if the log is not in this process's own directory. `None`: the
+    /// signal is set when the leader has responded.
+    fn look_up(&mut self, log: &Partition, start: StartAt) -> Result<Option<StartAt>> {
+        let query = match start {
+            StartAt::Earliest | StartAt::Latest if log.is_replicated() => OffsetQuery::Ends,
+            StartAt::Time(time) if log.is_replicated() => OffsetQuery::Time(time.as_millis()),
+            _ => return Ok(Some(start)),
+        };
+        let lookup = self
+            .lookup
+            .take()
+            .unwrap_or_else(|| (log.clone(), log.nearest_offsets(query)));
+        let response = lookup.1.finish(Some(&self.signal.clone().into()));
+        let offsets = match unless(ErrorKind::Unavailable, response)? {
+            Some(Some(offsets)) => offsets,
+            Some(None) => {
+                self.lookup = Some(lookup);
+                return Ok(None);
+            }
+            // A consumer waits through an outage.
+            None => return self.look_up(log, start),
+        };
+        Ok(Some(StartAt::Offset(match (start, offsets.found) {
+            (StartAt::Earliest, _) => offsets.log_start,
+            (_, Some((offset, _))) => offset,
+            (_, None) => offsets.log_end,
+        })))
+    }
+
+    /// Blocks until the leader has said where to begin, if [`Assigned::open`] had to ask.
+    pub(super) fn wait_for_lookup(&self) {
+        if let Some((log, response)) = &self.lookup {
+            log.wait_for_offsets(response);
+        }
     }
 
     pub(super) fn seek(&mut self, start: StartAt) -> Result<()> {
         let (Some(log), Some(reader)) = (&self.log, &mut self.reader) else {
             self.start = Some(start);
+            self.lookup = None;
+            self.is_idle = false;
             return Ok(());
         };
         // A process that only reads may not have heard of earlier truncations.
@@ -237,7 +241,7 @@ impl Assigned {
             reader.resume(revision);
         }
         self.truncated_at = None;
-        reader.truncations = all.truncations;
+        reader.set_truncations(all.truncations);
         (self.position, self.rest, self.is_idle) = (position, Records::default(), false);
         self.read_ahead_len = 0;
         Ok(())
@@ -277,23 +281,12 @@ impl Assigned {
     fn fetch(&mut self, options: &ConsumerOptions) -> Result<bool> {
         self.read_ahead_len = 0;
         for _ in 0..TRIES_MAX {
-            let (Some(log), Some(reader)) = (&self.log, &mut self.reader) else {
+            let Some(reader) = self.reader.as_mut().filter(|_| self.log.is_some()) else {
                 return Ok(false);
             };
-            // The reader would sync what is not durable yet, and a poll does not wait for the disk.
-            let end = if self.level == Durability::Durable {
-                log.durable_offset()
-            } else {
-                u64::MAX
-            };
-            // A copy may end before what a group has read of another one. It is behind, and was not truncated.
-            let is_behind = log.is_replicated() && self.position > log.log_end_offset();
-            let found = if is_behind {
-                Ok(None)
-            } else if let Some(cut) = self.truncated_at {
-                Err(truncated_since_commit(cut, self.position))
-            } else {
-                reader.next_before(end)
+            let found = match self.truncated_at {
+                Some(cut) => Err(truncated_since_commit(cut, self.position)),
+                None => reader.try_next(),
             };
             match found {
                 Ok(Some(records)) => {
@@ -305,8 +298,7 @@ impl Assigned {
                 }
                 Ok(None) => {
                     self.position = reader.next_offset();
-                    let is_readable =
-                        log.poll_readable(self.position, self.level, &self.signal.clone().into())?;
+                    let is_readable = reader.poll_readable(&self.signal.clone().into())?;
                     // A truncation that came before has called nobody.
                     self.is_idle = !is_readable && !self.is_cut();
                     if self.is_idle {

@@ -18,6 +18,7 @@ use crate::group::members::{Assignment, Members, Owner, lost_while_late, member_
 use crate::group::offsets::{Committed, METADATA_LEN_MAX};
 use crate::group::{CommittedOffset, Group};
 use crate::health::Activity;
+use crate::partition::Partition;
 use crate::receipt::{Appended, Receipt, RefusedCommit};
 use crate::record::{RecordRef, Records, TopicPartition};
 use crate::wait::{Budget, sleep_until};
@@ -187,9 +188,7 @@ impl Consumer {
             if let Some(found) = look(self).transpose() {
                 return Some(found);
             }
-            let is_due = |assigned: &Assigned| {
-                assigned.is_behind() && assigned.can_commit(&self.options.broker)
-            };
+            let is_due = |assigned: &Assigned| assigned.is_behind() && assigned.can_commit();
             if self.alarm < self.next_auto_commit && self.partitions.iter().any(is_due) {
                 // An automatic commit that falls due must not wait for the next record.
                 self.alarm = self.next_auto_commit;
@@ -308,14 +307,6 @@ impl Consumer {
             let next_len = opened.and_then(|()| assigned.next_len(&self.options));
             read_ahead.end_turn(assigned);
             match next_len {
-                // The cluster has replaced the copy on this broker.
-                Err(error)
-                    if error.kind() == ErrorKind::Closed
-                        && assigned.is_replaced(&self.options.broker) =>
-                {
-                    assigned.forget_log();
-                    turns.push_back((index, bytes_max));
-                }
                 Err(_) if assigned.is_deleted() => {}
                 // The records first. The next poll begins here, and returns the error.
                 Err(_) if !records.is_empty() => break,
@@ -508,7 +499,7 @@ impl Consumer {
         let durable_starts = self
             .partitions
             .iter()
-            .filter_map(|assigned| assigned.durable_start(&self.options.broker));
+            .filter_map(|assigned| assigned.durable_start());
         let _ = self.commit_offsets(durable_starts).wait();
         let committed = self.commit_where(|assigned| assigned.committed.is_none());
         #[cfg(feature = "cluster")]
@@ -587,11 +578,11 @@ impl Consumer {
         self.options.broker.check_process()?;
         let index = self.find(&partition.into())?;
         let assigned = &mut self.partitions[index];
-        if assigned.is_replaced(&self.options.broker) {
-            assigned.forget_log();
-            assigned.open(&self.options, self.group.as_ref())?;
+        let start = start.into();
+        if matches!(start, StartAt::Earliest | StartAt::Latest) {
+            Partition::ask_leaders(&assigned.log)?;
         }
-        assigned.seek(start.into())?;
+        assigned.seek(start)?;
         assigned.unfinished = Default::default();
         assigned.must_commit = true;
         Ok(())
@@ -640,8 +631,10 @@ impl Consumer {
     /// assert_eq!(consumer.lag(), [(("orders", 0).into(), 3)]);
     #[doc = example!(end)]
     pub fn lag(&self) -> Vec<(TopicPartition, u64)> {
+        // Without a response, the last known ends count.
+        let _ = Partition::ask_leaders(self.partitions.iter().flat_map(|assigned| &assigned.log));
         let lag = |assigned: &Assigned| {
-            let end = assigned.log_end(&self.options.broker)?;
+            let end = assigned.log.as_ref()?.known_offsets().end;
             Some((
                 assigned.partition.clone(),
                 end.saturating_sub(assigned.position),
@@ -757,16 +750,18 @@ impl Consumer {
                     "{partition} is not open yet, and nothing of it can be committed"
                 );
             };
-            if assigned.owner.is_none() && assigned.is_gone(&self.options.broker) {
+            if assigned.owner.is_none() && assigned.is_gone() {
                 bail!(NotFound, "{partition} is gone: its topic was deleted");
             }
-            // A copy may end before what the group has read of another one.
-            let read = if log.is_replicated() {
-                assigned.position
-            } else {
-                0
-            };
-            let (end, len) = (log.log_end_offset().max(read), offset.metadata.len());
+            let mut end = log.known_offsets().end;
+            if offset.offset > end && log.is_replicated() {
+                // This broker may know less of the log than the group has read on another one.
+                end = match assigned.position {
+                    position if position >= offset.offset => position,
+                    _ => log.log_end_offset(),
+                };
+            }
+            let len = offset.metadata.len();
             if offset.offset > end {
                 bail!(
                     OutOfRange,
@@ -787,7 +782,7 @@ impl Consumer {
             let records = Appended {
                 offset: 0,
                 next_offset: offset.offset,
-                truncations: reader.truncations,
+                truncations: reader.truncations(),
             };
             owners.extend(assigned.owner.map(|owner| (partition.clone(), owner)));
             commits.push((
@@ -873,8 +868,7 @@ impl Consumer {
     fn commit_where(&mut self, is_wanted: impl Fn(&Assigned) -> bool) -> Result<Receipt<()>> {
         self.options.broker.check()?;
         // If a log was truncated or deleted, the next poll says so. The others are committed all the same.
-        let is_wanted =
-            |assigned: &Assigned| is_wanted(assigned) && assigned.can_commit(&self.options.broker);
+        let is_wanted = |assigned: &Assigned| is_wanted(assigned) && assigned.can_commit();
         // Other threads may finish records meanwhile, so each offset is taken once.
         let mut wanted: Vec<_> = (0..self.partitions.len())
             .filter(|index| is_wanted(&self.partitions[*index]))

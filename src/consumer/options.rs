@@ -627,6 +627,11 @@ impl ConsumerOptions {
             assigned.open(&consumer.options, consumer.group.as_ref())?;
             consumer.partitions.push(assigned);
         }
+        for assigned in &mut consumer.partitions {
+            // A consumer that begins at the end has to get all records that are sent from now on.
+            assigned.wait_for_lookup();
+            assigned.open(&consumer.options, consumer.group.as_ref())?;
+        }
         let options = &consumer.options;
         if let Some((group, subscription)) =
             consumer.group.as_ref().zip(options.subscription.as_ref())

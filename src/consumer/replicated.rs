@@ -1,4 +1,4 @@
-//! Consumers in a cluster: a copy can be replaced, and the other brokers say later whether they have a commit.
+//! Consumers in a cluster:  the other brokers say later whether they have a commit.
 
 use super::*;
 use crate::group::offsets::Commit;
@@ -144,7 +144,7 @@ impl Consumer {
 impl Assigned {
     /// Where this consumer has begun, if the group has no offset in the log. Any other one is from the program, and has to stay.
     fn lacking_start(&self, group: &Group) -> Option<(TopicPartition, u64)> {
-        let (log_start, start) = (self.log.as_ref()?.log_start_offset(), self.committed?);
+        let (log_start, start) = (self.log.as_ref()?.known_offsets().start, self.committed?);
         let known = group
             .offsets
             .committed(&group.name, &self.partition, self.topic_id);

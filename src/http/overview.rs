@@ -151,9 +151,11 @@ pub(super) fn partition_health(log: &Result<Partition>) -> Option<Health> {
 
 /// The partitions of a topic and their numbers, without those that only other brokers have.
 pub(super) fn partitions(topic: &Topic) -> impl Iterator<Item = (u32, Result<Partition>)> {
-    let all =
-        (0..topic.partition_count()).map(|number| (number, topic.partition_if_copied(number)));
-    all.filter(|(_, log)| !matches!(log, Err(error) if error.kind() == ErrorKind::Unavailable))
+    let all = (0..topic.partition_count()).map(|number| (number, topic.open_partition(number)));
+    all.filter(|(_, log)| match log {
+        Ok(log) => log.has_files(),
+        Err(error) => error.kind() != ErrorKind::Unavailable,
+    })
 }
 
 impl TopicView {

@@ -133,7 +133,7 @@ pub(super) fn list(broker: &Broker, parameters: &Parameters) -> Result<Reply> {
                 "`from` needs `partition`, because each partition has its own offsets"
             );
         };
-        let log = selection.topic.partition_if_copied(partition)?;
+        let log = selection.topic.open_partition(partition)?;
         let (start, end) = (log.log_start_offset(), log.log_end_offset());
         if !(start..=end).contains(&from) {
             bail!(
@@ -241,7 +241,7 @@ pub(super) fn scan(broker: &Broker, parameters: &Parameters) -> Result<Reply> {
 /// Answers `/content`.
 pub(super) fn content(broker: &Broker, parameters: &Parameters) -> Result<Reply> {
     let topic = broker.topic(&parameters.required::<String>("topic")?)?;
-    let log = topic.partition_if_copied(parameters.required("partition")?)?;
+    let log = topic.open_partition(parameters.required("partition")?)?;
     let offset: u64 = parameters.required("offset")?;
     let is_visible =
         topic.options().read_level != Durability::Durable || offset < log.durable_offset();

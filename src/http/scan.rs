@@ -225,7 +225,7 @@ impl Scan<'_> {
 
 impl<T: Serialize> Merge<'_, T> {
     fn add_partition(&mut self, partition: u32) -> Result<()> {
-        let log = self.scan.topic.partition_if_copied(partition)?;
+        let log = self.scan.topic.open_partition(partition)?;
         let offsets = self.offsets_to_read(partition, &log)?;
         if offsets.is_empty() {
             return Ok(());

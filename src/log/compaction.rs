@@ -22,8 +22,8 @@
 use crate::disk::Window;
 use crate::error::unless;
 use crate::health::Activity;
-use crate::log::Log;
 use crate::log::lag::{self, Lag};
+use crate::log::{Cleanup, Log};
 use crate::record::{BatchRef, FRAME_LEN, RecordRef, Records, TopicPartition, empty_batch};
 use crate::schedule::Maintenance;
 use crate::segment::{COMPACTED, Frames, HEADER_LEN, Header, Name, Segment};
@@ -304,7 +304,7 @@ impl Pass {
             }
         }
         // Replicas keep their tombstones: a broker that was away for long still needs them.
-        let may_purge = state.purge_to > 0 && !log.is_replica();
+        let may_purge = state.purge_to > 0 && log.shared.cleanup == Cleanup::Own;
         let since = Duration::from_secs(log.time().saturating_sub(state.purge_since).into());
         let is_purge = may_purge && since > tombstone_age;
         // Near the disk limit, half of the log may never become dirty.
@@ -729,7 +729,7 @@ mod tests {
     use super::*;
     use crate::clock::Clock;
     use crate::disk::SimDisk;
-    use crate::log::Shared;
+    use crate::log::{FetchLimits, Shared};
     use crate::partition::Partition;
     use crate::record::{Batch, FRAME_LEN, Record, Timestamp, TimestampSource, place};
     use crate::schedule::Schedule;
@@ -812,7 +812,7 @@ mod tests {
             let crc = crc_fast::crc32_iscsi(&framed[FRAME_LEN + 21..]);
             framed[FRAME_LEN + 17..FRAME_LEN + 21].copy_from_slice(&crc.to_be_bytes());
             place(&mut framed, offset, 0);
-            log.append_copy(&mut framed, None).unwrap();
+            log.log().append_placed(&mut framed, None).unwrap();
         }
         for _ in 0..100 {
             log.append([Record::new(&[0; 100]).key("a")])
@@ -821,15 +821,15 @@ mod tests {
         }
         log.maintain().unwrap();
         let mut found = Vec::new();
-        log.read_copy(0, 1000, |copied| {
-            let batch = BatchRef::verify(copied.bytes).unwrap();
-            found.push((
-                batch.base_offset()..batch.next_offset(),
-                batch.count(),
-                batch.producer().map(|producer| producer.id),
-            ));
-        })
-        .unwrap();
+        log.log()
+            .read_batches(0, FetchLimits::about(1000), |_, batch| {
+                found.push((
+                    batch.base_offset()..batch.next_offset(),
+                    batch.count(),
+                    batch.producer().map(|producer| producer.id),
+                ));
+            })
+            .unwrap();
         assert_eq!(
             found[..4],
             [
@@ -854,13 +854,17 @@ mod tests {
                 .unwrap();
             if random.u8(..8) == 0 {
                 let mut batches = Vec::new();
-                let copy = |copied: crate::partition::CopiedBatch<'_>| {
-                    batches.push((copied.time, copied.bytes.to_vec()))
-                };
-                from.read_copy(to.log_end_offset(), random.usize(..1000), copy)
+                let copy = |time, copied: BatchRef<'_>| batches.push((time, copied.bytes.to_vec()));
+                from.log()
+                    .read_batches(
+                        to.log_end_offset(),
+                        FetchLimits::about(random.usize(..1000)),
+                        copy,
+                    )
                     .unwrap();
                 for (time, batch) in batches {
-                    to.append_copy(&mut [&[0; FRAME_LEN], &batch[..]].concat(), Some(time))
+                    to.log()
+                        .append_placed(&mut [&[0; FRAME_LEN], &batch[..]].concat(), Some(time))
                         .unwrap();
                 }
             }
@@ -868,14 +872,13 @@ mod tests {
                 [&from, &to][random.usize(..2)].maintain().unwrap();
             }
         }
-        let copy = |copied: crate::partition::CopiedBatch<'_>| {
-            to.append_copy(
-                &mut [&[0; FRAME_LEN], copied.bytes].concat(),
-                Some(copied.time),
-            )
-            .unwrap();
+        let copy = |time, copied: BatchRef<'_>| {
+            to.log()
+                .append_placed(&mut [&[0; FRAME_LEN], copied.bytes].concat(), Some(time))
+                .unwrap();
         };
-        from.read_copy(to.log_end_offset(), usize::MAX, copy)
+        from.log()
+            .read_batches(to.log_end_offset(), FetchLimits::about(usize::MAX), copy)
             .unwrap();
         assert_eq!(keys(&to), keys(&from));
     }

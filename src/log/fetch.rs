@@ -25,7 +25,6 @@ pub(crate) struct FetchLimits {
     pub(crate) level: Durability,
 }
 
-#[allow(dead_code, reason = "only servers use it")]
 impl FetchLimits {
     /// Asks only for the start and the end of the log.
     pub(crate) const NOTHING: Self = Self {
@@ -53,6 +52,20 @@ pub(crate) struct Fetched {
     pub(crate) log_start: u64,
     /// The end of the records at the requested level: Kafka's high watermark.
     pub(crate) log_end: u64,
+}
+
+impl Fetched {
+    /// Fails if there is no batch because the log, which ends at `end`, lacks the offset `from`.
+    pub(crate) fn ensure_within(&self, from: u64, end: u64) -> Result<()> {
+        let start = self.log_start;
+        if self.batches.is_empty() && !(start..=end).contains(&from) {
+            bail!(
+                OutOfRange,
+                "offset {from}: the log has the offsets {start} to {end}"
+            );
+        }
+        Ok(())
+    }
 }
 
 /// A record to look up, besides the start and the end of the log.

@@ -2,7 +2,7 @@
 
 use crate::error::unless;
 use crate::log::follow::RETRIES_MAX;
-use crate::log::{Log, Reader};
+use crate::log::{Log, LogReader};
 use crate::receipt::Durability;
 use crate::record::{Records, Timestamp};
 use crate::segment::{Frames, Segment};
@@ -45,8 +45,8 @@ fn find_last(log: &Arc<Log>) -> Result<Option<Records>> {
     // The reader below returns an error of the refresh.
     let _ = log.refresh();
     // A reader at the last record syncs that record if its level requires it.
-    let mut end = Reader::new(log, log.bounds.end().saturating_sub(1)).visible_end()?;
-    let read = |from, until| Reader::new(log, from).until(until).next();
+    let mut end = LogReader::new(log, log.bounds.end().saturating_sub(1)).visible_end()?;
+    let read = |from, until| LogReader::new(log, from).until(until).next();
     while end > log.bounds.start() {
         let (_, base_offset) = batch_at(log, end - 1)?;
         let records = read(base_offset.max(log.bounds.start()), end).transpose()?;
@@ -85,7 +85,7 @@ pub(super) fn latest(log: &Arc<Log>) -> Result<Found> {
             if latest.is_some_and(|(timestamp, _)| bound < timestamp) {
                 break;
             }
-            let reader = Reader::new(log, offsets.start).until(offsets.end);
+            let reader = LogReader::new(log, offsets.start).until(offsets.end);
             for records in reader.level(Durability::Written) {
                 let records = records?;
                 let keys = records
@@ -121,7 +121,7 @@ fn find_time(log: &Arc<Log>, start: u64, timestamp: Timestamp) -> Result<Found> 
             None => base_offset,
         };
         // A follower cannot sync, and the record may not be durable yet.
-        for records in Reader::new(log, from.max(start)).level(Durability::Written) {
+        for records in LogReader::new(log, from.max(start)).level(Durability::Written) {
             let records = records?;
             if let Some(record) = records
                 .iter()

@@ -28,7 +28,7 @@
 //! 2  Log::upkeep                           all slow work
 //!    Store::active                         a group is written to the journal
 //! 3  Bounds::truncations                   shared by readers, exclusive for a truncation
-//! 4  Reader::cursor                        other threads only try to lock it
+//! 4  LogReader::cursor                     other threads only try to lock it
 //! 5  Log::writer                           an append; sealing the active segment
 //! 6  SegmentSet                            held while a file is opened or replaced
 //! 7  SyncWaiters, History, LiveSettings, UnreportedErrors, Monitor, the waiters of Bounds, the
@@ -50,7 +50,7 @@ mod follow;
 pub(crate) mod journal;
 mod lag;
 pub(crate) mod lookup;
-mod reader;
+pub(crate) mod reader;
 mod recovery;
 pub(crate) mod repair;
 mod reserve;
@@ -66,17 +66,18 @@ mod write;
 
 pub(crate) use bounds::Revision;
 pub(crate) use fetch::{FetchLimits, Fetched, OffsetQuery, Offsets};
-pub use reader::Reader;
+pub(crate) use reader::LogReader;
 pub(crate) use recovery::Plan;
 pub use recovery::RecoveryReport;
-pub(crate) use settings::{INTERNAL_PREFIX, belongs_to_annals, is_internal_name};
-pub(crate) use shared::{Shared, SharedOptions};
+pub(crate) use settings::{INTERNAL_PREFIX, LiveSettings, belongs_to_annals, is_internal_name};
+pub(crate) use shared::{Cleanup, Shared, SharedOptions};
+pub(crate) use unreported::UnreportedErrors;
 
 use crate::disk::{Directory, File};
 use crate::error::unless;
 use crate::health::{Activity, Monitor, queue_event};
 use crate::receipt::{Appended, Durability, DurableLog};
-use crate::record::{Batch, Timestamp, TopicPartition};
+use crate::record::{Batch, BatchRef, SealedBatch, Timestamp, TopicPartition, empty_batch};
 use crate::schedule::{Maintenance, Work};
 use crate::segment::{Name, Segment};
 use crate::settings::TopicOptions;
@@ -88,14 +89,12 @@ use follow::Follower;
 use parking_lot::{Mutex, MutexGuard};
 use reserve::PAGE_LEN;
 use segments::{Extent, SegmentFacts, SegmentSet};
-use settings::LiveSettings;
 use state::StateFile;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 use std::time::Duration;
 use sync::SyncWaiters;
-use unreported::UnreportedErrors;
 use upkeep::{Upkeep, UpkeepGuard};
 use write::{TAILS_MAX, Writer};
 
@@ -127,9 +126,6 @@ pub(crate) struct Log {
     pub(crate) open_batch_count: AtomicU64,
     /// Present if the log is open for reading only.
     pub(crate) follower: Option<Follower>,
-    /// Other logs have to keep the same records. So this log neither applies its retention nor
-    /// removes tombstones by itself.
-    is_replica: AtomicBool,
 }
 
 /// Opening, health and closing.
@@ -164,7 +160,6 @@ impl Log {
             unreported: UnreportedErrors::default(),
             open_batch_count: AtomicU64::new(0),
             follower: shared.lock.is_none().then(Follower::default),
-            is_replica: AtomicBool::new(false),
             id,
         });
         match log.follower {
@@ -222,14 +217,6 @@ impl Log {
         self.schedule(Duration::ZERO);
     }
 
-    pub(crate) fn become_replica(&self) {
-        self.is_replica.store(true, Ordering::Release);
-    }
-
-    fn is_replica(&self) -> bool {
-        self.is_replica.load(Ordering::Acquire)
-    }
-
     /// Whether the log was closed, or has stopped after a failure.
     #[inline]
     pub(crate) fn refuses_writes(&self) -> bool {
@@ -246,8 +233,8 @@ impl Log {
         }
     }
 
-    /// Fails if the log was closed or differs from its other replicas, and in a forked child. After
-    /// a failed write, the stored records stay readable.
+    /// Fails if the log was closed or has the wrong records, and in a forked child. After a
+    /// failed write, the stored records stay readable.
     pub(crate) fn ensure_readable(&self) -> Result<()> {
         self.shared.check()?;
         match self.ensure_healthy() {
@@ -415,13 +402,40 @@ impl Log {
         expected_end: Option<u64>,
     ) -> Result<Option<Appended>> {
         let now = self.finish_batch(batch)?;
+        let unplaced = &mut *batch;
+        let appended = self.try_store(move |offset| unplaced.framed(offset), expected_end, now)?;
+        if appended.is_some() {
+            batch.clear();
+        }
+        Ok(appended)
+    }
+
+    /// Like [`Log::try_append`], for a batch that is complete.
+    pub(crate) fn try_append_sealed(
+        &self,
+        batch: &mut SealedBatch,
+        expected_end: Option<u64>,
+    ) -> Result<Option<Appended>> {
+        self.shared.check_writable()?;
+        let now = self.shared.schedule.clock.timestamp();
+        self.try_store(move |offset| batch.framed(offset), expected_end, now)
+    }
+
+    /// Stores the batch that `place` returns for its offset.
+    #[inline(always)]
+    fn try_store<'a>(
+        &self,
+        place: impl FnOnce(u64) -> &'a mut [u8],
+        expected_end: Option<u64>,
+        now: Timestamp,
+    ) -> Result<Option<Appended>> {
         let mut writer = self.writer.lock();
         self.ensure_healthy()?;
         let offset = self.bounds.end();
         if expected_end.unwrap_or(offset) != offset {
             bail!(Conflict, "the log ends at offset {}", self.bounds.end());
         }
-        let Some(next_offset) = writer.append(self, batch.framed(offset), now, None)? else {
+        let Some(next_offset) = writer.append(self, place(offset), now, None)? else {
             return Ok(None);
         };
         self.bounds.advance_end_locked(next_offset);
@@ -429,7 +443,6 @@ impl Log {
         if writer.wants_sync() {
             self.schedule_sync(writer);
         }
-        batch.clear();
         Ok(Some(Appended {
             offset,
             next_offset,
@@ -439,7 +452,7 @@ impl Log {
 
     /// Checks a batch against the settings, and completes its header. Returns the time of day.
     #[inline(always)]
-    pub(crate) fn finish_batch(&self, batch: &mut Batch) -> Result<Timestamp> {
+    fn finish_batch(&self, batch: &mut Batch) -> Result<Timestamp> {
         self.shared.check_writable()?;
         self.settings.validate(&self.id, batch)?;
         let now = self.shared.schedule.clock.timestamp();
@@ -560,14 +573,36 @@ impl Log {
     }
 }
 
-/// Copying batches between replicas.
-#[cfg(feature = "cluster")]
+/// Taking over the batches of another log.
+#[cfg_attr(
+    not(feature = "cluster"),
+    allow(dead_code, reason = "no other log exists")
+)]
 impl Log {
-    /// Stores a batch that has its `offsets` and is durable elsewhere, unless the log has it
-    /// already. Returns `false` at a limit.
+    /// Stores a verified batch that has its offset, and room for a frame in front. It is durable
+    /// elsewhere, so it counts as durable here. Does nothing if the log has its offsets already.
     ///
     /// `time` is when the batch was appended, by the log's clock. `None`: now.
-    pub(crate) fn try_append_copy(
+    ///
+    /// # Errors
+    /// `Conflict` if the log ends before the batch, or within its records.
+    pub(crate) fn append_placed(&self, framed: &mut [u8], time: Option<u32>) -> Result<()> {
+        let (batch, end) = (BatchRef::framed(framed), self.bounds.end());
+        let offsets = batch.base_offset()..batch.next_offset();
+        if batch.count() == 0 && offsets.start < end && end < offsets.end {
+            // The other log was compacted further, and has made one batch of several.
+            return self.append_placed(&mut empty_batch(end..offsets.end), time);
+        }
+        while !self.try_append_placed(framed, offsets.clone(), time)? {
+            self.make_room()?;
+        }
+        self.bounds.wake(Durability::Written);
+        self.bounds.wake(Durability::Durable);
+        Ok(())
+    }
+
+    /// Returns `false` at a limit.
+    fn try_append_placed(
         &self,
         framed: &mut [u8],
         offsets: std::ops::Range<u64>,
@@ -581,10 +616,13 @@ impl Log {
             return Ok(true);
         }
         if offsets.start != end {
-            return Err(crate::replication::diverged(format_args!(
+            bail!(
+                Conflict,
                 "{} ends at offset {end}, and the next batch has {} to {}",
-                self.id, offsets.start, offsets.end
-            )));
+                self.id,
+                offsets.start,
+                offsets.end
+            );
         }
         // Positions in a segment have 32 bits.
         u32::try_from(framed.len()).map_err(|_| error!(OutOfRange, "the batch is too long"))?;
@@ -597,6 +635,15 @@ impl Log {
             self.schedule_sync(writer);
         }
         Ok(true)
+    }
+
+    /// Lets the log in an empty directory begin at `offset`. The log must not be open.
+    pub(crate) fn create_at(directory: &Arc<dyn Directory>, offset: u64) -> Result<()> {
+        if offset > 0 {
+            let mut state = StateFile::read(directory.clone())?;
+            state.commit(&*state.open()?, |state| state.log_start = offset)?;
+        }
+        directory.sync()
     }
 
     /// Lets a log without records begin at `offset`.

@@ -1,4 +1,4 @@
-//! The iterator over the records of a log.
+//! The iterator over the records of a log. `Reader` is its public handle.
 
 use crate::error::unless;
 use crate::log::segments::Extent;
@@ -12,28 +12,9 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::task::{Wake, Waker};
 
-/// Reads the records of a partition in order, some batches at a time.
-///
-/// The iterator ends at the end of the log. When it is called again later, it goes on with what was
-/// appended meanwhile. After an error it returns nothing more until [`Reader::seek`] is called.
-///
-/// At the level [`Durable`](Durability::Durable), records that are not on the disk yet are synced
-/// before they are returned.
-///
-/// ```
-/// # use annals::{Partition, Record};
-/// # let directory = std::env::temp_dir().join(format!("annals-reader-{}", std::process::id()));
-/// # let log = Partition::open(&directory)?;
-/// log.append([Record::new("a"), Record::new("b"), Record::new("c")]).wait()?;
-/// let mut reader = log.read(1).until(2);
-/// let records = reader.next().expect("there is a record at offset 1")?;
-/// assert_eq!(records.iter().map(|record| record.value()).collect::<Vec<_>>(), [b"b"]);
-/// assert!(reader.next().is_none());
-/// assert_eq!(reader.next_offset(), 2);
-/// # std::fs::remove_dir_all(&directory)?;
-/// # Ok::<(), annals::Error>(())
-/// ```
-pub struct Reader {
+/// Reads a log in order, some batches at a time. After an error, the iterator returns nothing more
+/// until it is moved.
+pub(crate) struct LogReader {
     log: Arc<Log>,
     /// The offset that is read next.
     position: u64,
@@ -54,7 +35,7 @@ pub struct Reader {
 /// the next, but another thread may take it away to close the file.
 pub(super) type Cursor = Mutex<Option<(Arc<Segment>, Frames)>>;
 
-impl Reader {
+impl LogReader {
     pub(crate) fn new(log: &Arc<Log>, from: u64) -> Self {
         // A follower may not know of earlier truncations yet.
         let seek_error = log.refresh().err();
@@ -76,52 +57,23 @@ impl Reader {
         }
     }
 
-    setters! {
-        /// Ends before the record with the offset `until`.
-        ///
-        /// The default is the end of the log.
-        ///
-        #[doc = setter_example!(abc)]
-        /// let records = log.read(0).until(2).collect::<Result<Vec<_>>>()?;
-        /// assert!(records.iter().flatten().map(|record| record.value()).eq([b"a", b"b"]));
-        #[doc = example!(end)]
-        until: u64 => until;
-
-        /// The level that a record needs before this reader returns it.
-        ///
-        /// The default is the `read_level` of the options.
-        ///
-        #[doc = setter_example!(log)]
-        /// log.append_with(Durability::Written, [Record::new("42")]).wait()?;
-        /// assert_eq!(log.read(0).level(Durability::Written).next().unwrap()?.len(), 1);
-        /// assert_eq!(log.durable_offset(), 0); // reading has not caused a sync
-        #[doc = example!(end)]
-        level: Durability => level;
+    pub(crate) fn until(self, until: u64) -> Self {
+        Self { until, ..self }
     }
 
-    /// The offset that the reader reads next.
-    ///
-    #[doc = example!(abc)]
-    /// let mut reader = log.read(0);
-    /// while reader.next().transpose()?.is_some() {}
-    /// assert_eq!(reader.next_offset(), 3);
-    #[doc = example!(end)]
-    #[doc(alias = "position")]
-    pub fn next_offset(&self) -> u64 {
+    pub(crate) fn level(self, level: Durability) -> Self {
+        Self { level, ..self }
+    }
+
+    pub(crate) fn reads(&self, log: &Arc<Log>) -> bool {
+        Arc::ptr_eq(&self.log, log)
+    }
+
+    pub(crate) fn next_offset(&self) -> u64 {
         self.position
     }
 
-    /// Moves the reader to the offset `position`.
-    ///
-    /// After an error, this makes the reader usable again.
-    ///
-    #[doc = example!(abc)]
-    /// let mut reader = log.read(99);
-    /// assert_eq!(reader.next().unwrap().unwrap_err().kind(), ErrorKind::OutOfRange);
-    /// reader.seek(2);
-    /// assert_eq!(reader.next().unwrap()?.len(), 1);
-    #[doc = example!(end)]
-    pub fn seek(&mut self, position: u64) {
+    pub(crate) fn seek(&mut self, position: u64) {
         let log = &*self.log;
         self.seek_error = log.refresh().err();
         self.truncations = log
@@ -134,28 +86,9 @@ impl Reader {
         *self.cursor.lock() = None;
     }
 
-    /// A receipt that is done when the log has records at the reader's position.
-    ///
-    /// Use it to follow a log without a [`Consumer`](crate::Consumer): wait for it, await it, or
-    /// give it a time-out. Take a new one for each wait. It is also done if the position is beyond
-    /// the end or was truncated, so that the next read says so. It does not look at
-    /// [`until`](Self::until).
-    ///
-    #[doc = example!(abc)]
-    /// let mut reader = log.read(3);
-    /// assert_eq!(reader.readable().wait_timeout(Duration::ZERO)?, None);
-    /// log.append([Record::new("d")]).wait()?; // usually in another thread or process
-    /// reader.readable().wait()?;
-    /// assert_eq!(reader.next().unwrap()?.len(), 1);
-    #[doc = example!(end)]
-    ///
-    /// # Errors
-    /// By the receipt: `InvalidInput` if the reader has returned an error, and was not moved since.
-    /// Otherwise as for [`Partition::poll_readable`](crate::Partition::poll_readable).
-    pub fn readable(&self) -> Receipt<()> {
+    pub(crate) fn readable(&self) -> Receipt<()> {
         if self.has_failed {
-            let error = error!(InvalidInput, "the reader has failed: call `seek` to go on");
-            return Receipt::done(Err(error));
+            return Receipt::done(Err(has_failed()));
         }
         let readable = Readable {
             log: self.log.clone(),
@@ -176,6 +109,26 @@ impl Reader {
         self.read()
     }
 
+    /// Returns the next records that need no sync.
+    pub(crate) fn try_next(&mut self) -> Result<Option<Records>> {
+        if self.level == Durability::Written {
+            return self.next_before(u64::MAX);
+        }
+        // The read returns an error of the refresh.
+        let _ = self.log.refresh();
+        self.next_before(self.log.bounds.durable())
+    }
+
+    /// Whether there is a record at the position. If not, registers `waker`.
+    pub(crate) fn poll_readable(&self, waker: &Waker) -> Result<bool> {
+        self.log.poll_readable(self.position, self.level, waker)
+    }
+
+    /// As [`Log::replaced_to`].
+    pub(crate) fn replaced_to(&self) -> u64 {
+        self.log.replaced_to()
+    }
+
     /// Frees the reader's buffer, and goes back to a `position` that it has passed since its last
     /// seek. Unlike after a seek, it still notices truncations and missed tombstones.
     pub(crate) fn release(&mut self, position: u64) {
@@ -186,10 +139,6 @@ impl Reader {
     /// The revision that a program has seen when it has handled this reader's records before
     /// `offset`.
     pub(crate) fn revision_at(&self, offset: u64) -> Revision {
-        if self.log.is_replica() {
-            // Each replica has its own counts, and replicas are neither truncated nor purged.
-            return Revision::default();
-        }
         let history = &self.log.history;
         // In this order, because a purge raises `purged_to` first.
         let purges_now = history.purges();
@@ -208,7 +157,7 @@ impl Reader {
     /// Tombstones that were removed since then count as missed. Returns where the log was truncated
     /// since then, if that is before the position.
     pub(crate) fn resume(&mut self, revision: Revision) -> Option<u64> {
-        if self.log.is_replica() || self.position == 0 {
+        if self.position == 0 {
             return None;
         }
         // A repaired log counts from 0 again.
@@ -384,7 +333,7 @@ impl Reader {
     }
 }
 
-impl Iterator for Reader {
+impl Iterator for LogReader {
     type Item = Result<Records>;
 
     fn next(&mut self) -> Option<Result<Records>> {
@@ -397,7 +346,9 @@ impl Iterator for Reader {
     }
 }
 
-debug!(Reader, |reader| position: reader.position, until: reader.until, level: reader.level);
+pub(crate) fn has_failed() -> Error {
+    error!(InvalidInput, "the reader has failed: call `seek` to go on")
+}
 
 /// A reader's wait for records.
 struct Readable {
@@ -411,7 +362,20 @@ struct Readable {
 
 /// Counts how often it was woken.
 #[derive(Default)]
-struct Changes(Watermark);
+pub(crate) struct Changes(Watermark);
+
+impl Changes {
+    /// As [`Pending::finish`], for a condition that `poll` checks. `poll` gets this as its waker.
+    pub(crate) fn wait_until(
+        self: &Arc<Self>,
+        waker: Option<&Waker>,
+        poll: impl Fn(&Waker) -> Result<bool>,
+    ) -> Result<Option<()>> {
+        let own = self.clone().into();
+        let poll = || poll(&own).map(|is_done| is_done.then_some(())).transpose();
+        self.0.poll_for(waker, poll).transpose()
+    }
+}
 
 impl Wake for Changes {
     fn wake(self: Arc<Self>) {
@@ -422,17 +386,11 @@ impl Wake for Changes {
 impl Pending<()> for Readable {
     fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<()>> {
         let (log, position) = (&self.log, self.passed.next_offset);
-        let poll = || {
-            let is_readable =
-                log.poll_readable(position, self.level, &self.changes.clone().into())?;
+        self.changes.wait_until(waker, |waker| {
+            let is_readable = log.poll_readable(position, self.level, waker)?;
             // If a reader waited beyond the end, it would skip the records that fill the gap.
-            let is_invalid = || position > log.bounds.end() || log.bounds.has_lost(&self.passed);
-            Ok((is_readable || is_invalid()).then_some(()))
-        };
-        self.changes
-            .0
-            .poll_for(waker, || poll().transpose())
-            .transpose()
+            Ok(is_readable || position > log.bounds.end() || log.bounds.has_lost(&self.passed))
+        })
     }
 }
 
@@ -606,7 +564,8 @@ mod tests {
             let values = |records: Result<Records>| {
                 records.map(|records| records.iter().map(|record| record.value()[0]).collect())
             };
-            let values = |reader: Reader| reader.map(values).collect::<Result<Vec<Vec<_>>>>();
+            let values =
+                |reader: crate::Reader| reader.map(values).collect::<Result<Vec<Vec<_>>>>();
             assert_eq!(
                 values(reader)?.concat(),
                 values(log.read(1))?.concat(),

@@ -9,7 +9,7 @@ use crate::error::unless;
 use crate::log::follow::RETRIES_MAX;
 use crate::log::recovery::Plan;
 use crate::log::state::StateFile;
-use crate::log::{Log, Reader, Shared, SharedOptions};
+use crate::log::{Log, LogReader, Shared, SharedOptions};
 use crate::receipt::Durability;
 use crate::record::{BatchRef, FRAME_LEN, TopicPartition, empty_batch};
 use crate::schedule::{self, Maintenance};
@@ -132,7 +132,7 @@ fn find_damage(log: &Arc<Log>, progress: &mut dyn FnMut(u64)) -> Result<Vec<Dama
 fn damage_without_loss(log: &Arc<Log>) -> Result<Option<Damage>> {
     let (offset, known) = (log.bounds.start(), log.lock_upkeep().damage.clone());
     let read = |at: u64| {
-        Reader::new(log, at)
+        LogReader::new(log, at)
             .until(at.saturating_add(1))
             .level(Durability::Written)
             .next()?

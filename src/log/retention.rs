@@ -2,7 +2,7 @@
 
 use crate::log::segments::SegmentFacts;
 use crate::log::upkeep::UpkeepGuard;
-use crate::log::{Log, SYNC_DELAY};
+use crate::log::{Cleanup, Log, SYNC_DELAY};
 use crate::settings::Retention;
 use crate::{ErrorKind, Result};
 use std::time::Duration;
@@ -31,7 +31,7 @@ fn expired(
 pub(super) fn apply(upkeep: &mut UpkeepGuard<'_>) -> Result<Option<Duration>> {
     let log = upkeep.log;
     let retention = log.settings.get().retention;
-    if retention == Retention::Forever || log.is_replica() {
+    if retention == Retention::Forever || log.shared.cleanup == Cleanup::External {
         // The leader decides for all replicas. A replica still has to store its clock regularly.
         return Ok(retention.age());
     }

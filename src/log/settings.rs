@@ -38,7 +38,7 @@ pub(crate) struct LiveSettings {
 }
 
 impl LiveSettings {
-    pub(super) fn new(topic: &str, options: TopicOptions) -> Self {
+    pub(crate) fn new(topic: &str, options: TopicOptions) -> Self {
         let settings = Self::default();
         settings.set(topic, options);
         settings
@@ -48,7 +48,7 @@ impl LiveSettings {
         *self.options.lock()
     }
 
-    pub(super) fn set(&self, topic: &str, options: TopicOptions) {
+    pub(crate) fn set(&self, topic: &str, options: TopicOptions) {
         // The atomics are stored under the lock, so that concurrent changes are not mixed.
         let mut stored = self.options.lock();
         *stored = options;
@@ -87,7 +87,7 @@ impl LiveSettings {
     }
 
     #[inline]
-    pub(super) fn timestamps(&self) -> TimestampSource {
+    pub(crate) fn timestamps(&self) -> TimestampSource {
         if self.has_append_time.load(Relaxed) {
             TimestampSource::Append
         } else {

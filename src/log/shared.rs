@@ -12,7 +12,6 @@ use crate::log::journal::{Journal, JournalView, PartitionKey};
 use crate::log::reader::Cursor;
 use crate::log::{Log, SYNC_DELAY, retention};
 use crate::record::TopicPartition;
-use crate::replication::Replication;
 use crate::schedule::{Maintenance, RETRY_DELAY, Schedule};
 use crate::{Error, ErrorKind, Result};
 use fastrand::Rng;
@@ -41,6 +40,18 @@ pub(crate) struct SharedOptions {
     /// `None`: the clock of the system.
     pub(crate) clock: Option<Clock>,
     pub(crate) seed: Option<u64>,
+    pub(crate) cleanup: Cleanup,
+}
+
+/// Who decides that old records and tombstones are removed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Cleanup {
+    /// Each log applies its retention, and purges its tombstones.
+    #[default]
+    Own,
+    /// Other logs have to keep the same records. So a log deletes records only when it is told to,
+    /// and keeps its tombstones.
+    External,
 }
 
 impl Default for Limits {
@@ -73,6 +84,7 @@ pub(crate) struct Shared {
     /// For work that has to be done on time.
     pub(crate) timer: Arc<Schedule>,
     pub(crate) limits: Limits,
+    pub(crate) cleanup: Cleanup,
     pub(crate) random: Mutex<Rng>,
     logs: Mutex<Vec<Weak<Log>>>,
     /// The files that readers keep open from one call to the next.
@@ -80,16 +92,12 @@ pub(crate) struct Shared {
     pub(super) files: FileBudget,
     pub(super) unsynced: UnsyncedBudget,
     pub(super) space: SpaceBudget,
-    /// Changes go through this if there are other brokers. It is set before a topic opens a log.
-    pub(crate) replication: OnceLock<Arc<dyn Replication>>,
     /// Present if these logs are written by a broker without a cluster.
     pub(crate) journal: OnceLock<Arc<Journal>>,
     /// Present if this process only reads the logs of a broker.
     pub(crate) journal_view: OnceLock<JournalView>,
     /// Called with the offsets that a log has deleted, while its locks are held.
     pub(crate) on_deletion: OnceLock<OnDeletion>,
-    /// The directory with the shards, if this process only reads and the writer is in a cluster.
-    pub(crate) viewed_cluster: OnceLock<Arc<dyn Directory>>,
     /// One log at a time is compacted, because the keys take much memory.
     pub(super) compaction: Mutex<Option<Pass>>,
     /// Held while space is freed, so that several blocked threads do not delete one file each.
@@ -119,17 +127,16 @@ impl Shared {
             schedule,
             timer,
             limits,
+            cleanup: options.cleanup,
             random: Mutex::new(options.seed.map_or_else(Rng::new, Rng::with_seed)),
             logs: Mutex::default(),
             cursors: Mutex::default(),
             files: FileBudget::new(limits.open_files_max),
             unsynced: UnsyncedBudget::new(limits.unsynced_bytes_max),
             space: SpaceBudget::new(limits.disk_bytes_max),
-            replication: OnceLock::new(),
             journal: OnceLock::new(),
             journal_view: OnceLock::new(),
             on_deletion: OnceLock::new(),
-            viewed_cluster: OnceLock::new(),
             compaction: Mutex::default(),
             freeing: Mutex::default(),
         })

@@ -41,10 +41,4 @@ impl UnreportedErrors {
         let error = of_receipt.or_else(|| self.of_producers.lock().first.take());
         error.map_or(Ok(()), Err)
     }
-
-    #[cfg(feature = "cluster")]
-    pub(crate) fn is_empty(&self) -> bool {
-        let has_receipt_error = self.of_receipts.lock().unreported.is_some();
-        !has_receipt_error && self.of_producers.lock().first.is_none()
-    }
 }

@@ -1,35 +1,42 @@
 //! The public handle of a log.
 //!
-//! A partition is local, follows the writer of another process, or is replicated. The [`Log`]
-//! handles the first two. Changes of a replicated partition go to its brokers instead, and only
-//! this module decides that.
+//! A partition is a [`Log`] in a directory of this process, or it is [`Routed`] to the party that
+//! gives out its offsets. Only this module tells the two apart: nothing below it knows of routes,
+//! and nothing above it knows where the records are.
 
 mod options;
-mod replicated;
+mod reader;
+mod routed;
 
 pub use options::PartitionOptions;
+pub use reader::Reader;
 #[cfg(feature = "cluster")]
-pub(crate) use replicated::BatchSummary;
-#[cfg(all(test, feature = "cluster", feature = "sim"))]
-pub(crate) use replicated::CopiedBatch;
+pub(crate) use routed::{AtEnd, REFRESH_TIMEOUT, REPLICA_LEVEL};
+pub(crate) use routed::{Condition, Route};
 
 use crate::disk::{Directory, RealDirectory};
-use crate::health::{Activity, Health};
+use crate::error::unless;
+use crate::health::{Activity, Health, Monitor};
 use crate::log::{
-    FetchLimits, Fetched, Log, OffsetQuery, Offsets, Reader, RecoveryReport, Shared,
-    belongs_to_annals, is_internal_name, lookup, repair,
+    FetchLimits, Fetched, LiveSettings, Log, OffsetQuery, Offsets, RecoveryReport, Shared,
+    UnreportedErrors, belongs_to_annals, is_internal_name, lookup, repair,
 };
 use crate::receipt::{Appended, Durability, DurableLog, Receipt, Refused, Stored};
-use crate::record::{AsRecord, Batch, Record, RecordRef, Records, Timestamp, TopicPartition};
+use crate::record::{
+    AsRecord, Batch, Record, RecordRef, Records, SealedBatch, Timestamp, TopicPartition,
+};
+use crate::replication::Done;
 use crate::segment::Damage;
 use crate::settings::TopicOptions;
 use crate::{Error, ErrorKind, Result};
-use replicated::Replica;
+use routed::Routed;
+use std::fmt;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Waker;
+use std::time::Duration;
 
 /// An open log of records.
 ///
@@ -55,10 +62,12 @@ use std::task::Waker;
 /// Dropping the last clone does not block. What was appended and not synced stays in the page
 /// cache, and the system writes it later.
 #[derive(Clone)]
-pub struct Partition {
-    log: Arc<Log>,
-    /// Present if other brokers have replicas of the partition. Changes go through it.
-    replica: Option<Arc<Replica>>,
+pub struct Partition(Target);
+
+#[derive(Clone)]
+enum Target {
+    Local(Arc<Log>),
+    Routed(Arc<Routed>),
 }
 
 /// Sizes, offsets and health of a partition at one moment.
@@ -247,14 +256,13 @@ impl Partition {
     /// the other brokers fail, it is empty.
     #[inline]
     pub fn append_batch(&self, batch: &mut Batch) -> Receipt {
-        if self.is_replicated() {
-            return self.append_on_all(batch, None);
+        match &self.0 {
+            Target::Local(log) => match store(log, batch, None) {
+                Ok(records) => appended(log, log.settings.durability(), records),
+                Err(error) => self.refused(error, Condition::None),
+            },
+            Target::Routed(routed) => self.append_routed(routed, batch, Condition::None),
         }
-        let stored = self.store(batch, None).inspect(|_| self.wake_readers());
-        stored.map_or_else(
-            |error| self.refused(error, None),
-            |records| self.receipt(self.durability(), records),
-        )
     }
 
     #[inline(always)]
@@ -268,17 +276,28 @@ impl Partition {
         for record in records {
             batch.push(&record);
         }
-        if self.is_replicated() {
-            return self.append_on_all(&mut batch, expected_end);
+        let condition = || expected_end.map_or(Condition::None, Condition::EndsAt);
+        match &self.0 {
+            Target::Local(log) => match store(log, &mut batch, expected_end) {
+                Ok(records) => {
+                    batch.keep_as_spare();
+                    appended(log, durability, records)
+                }
+                Err(error) => self.refused(error, condition()),
+            },
+            Target::Routed(routed) => self.append_routed(routed, &mut batch, condition()),
         }
-        match self.store(&mut batch, expected_end) {
-            Ok(records) => {
-                batch.keep_as_spare();
-                self.wake_readers();
-                self.receipt(durability, records)
-            }
-            Err(error) => self.refused(error, expected_end),
-        }
+    }
+
+    #[inline(never)]
+    fn append_routed(
+        &self,
+        routed: &Arc<Routed>,
+        batch: &mut Batch,
+        condition: Condition,
+    ) -> Receipt {
+        let sent = routed.append(batch, condition);
+        sent.unwrap_or_else(|error| self.refused(error, condition))
     }
 
     /// Syncs all records that were appended before this call.
@@ -296,11 +315,11 @@ impl Partition {
         if let Err(error) = self.check_process() {
             return Receipt::done(Err(error));
         }
-        let own = match self.replica() {
-            Some(replica) => replica.flush(self.id().partition),
-            None => Receipt::appended((), self.log.clone(), self.all_appended()),
+        let own = match &self.0 {
+            Target::Local(log) => Receipt::appended((), log.clone(), log.bounds.all_appended()),
+            Target::Routed(routed) => routed.flush(),
         };
-        own.into_flush(self.log.unreported.of_receipts.clone())
+        own.into_flush(self.unreported().of_receipts.clone())
     }
 
     /// Returns a reader that begins at the offset `from`.
@@ -323,8 +342,12 @@ impl Partition {
     /// - `Corrupt`: a record is damaged. The message says where.
     /// - `Poisoned`: a write has failed, and what follows may not be on the disk.
     /// - `Io`: a file cannot be read. `Closed`: the partition was closed.
+    /// - `Unavailable`: the records are on other brokers of a cluster, and none has responded.
     pub fn read(&self, from: u64) -> Reader {
-        Reader::new(&self.log, from)
+        match &self.0 {
+            Target::Local(log) => Reader::of_log(log, from),
+            Target::Routed(routed) => Reader::routed(routed, from),
+        }
     }
 
     /// The last record that a reader sees. `None`: there is none.
@@ -337,7 +360,18 @@ impl Partition {
     /// # Errors
     /// As for [`Partition::read`].
     pub fn last_record(&self) -> Result<Option<Records>> {
-        lookup::last_record(&self.log)
+        let routed = match &self.0 {
+            Target::Local(log) => return lookup::last_record(log),
+            Target::Routed(routed) => routed,
+        };
+        while let Some((offset, _)) = routed.look_up(OffsetQuery::Last)?.found {
+            // The record may have been deleted or compacted away since the lookup.
+            let read = self.read(offset).until(offset + 1).next().transpose();
+            if let Some(Some(records)) = unless(ErrorKind::OutOfRange, read)? {
+                return Ok(Some(records));
+            }
+        }
+        Ok(None)
     }
 
     /// The offset of the first record with this timestamp or a later one.
@@ -356,7 +390,13 @@ impl Partition {
     /// As for [`Partition::read`].
     #[doc(alias = "offsetsForTimes")]
     pub fn offset_for_time(&self, timestamp: Timestamp) -> Result<Option<u64>> {
-        Ok(lookup::first_at(&self.log, timestamp)?.map(|(offset, _)| offset))
+        Ok(match &self.0 {
+            Target::Local(log) => lookup::first_at(log, timestamp)?.map(|(offset, _)| offset),
+            Target::Routed(routed) => {
+                let offsets = routed.look_up(OffsetQuery::Time(timestamp.as_millis()))?;
+                offsets.found.map(|(offset, _)| offset)
+            }
+        })
     }
 
     /// Whether a reader at `level` finds a record at `offset` or later.
@@ -375,7 +415,10 @@ impl Partition {
     /// `Closed` if the partition was closed, `Poisoned` if a write has failed. `Io` if a sync or a
     /// read fails.
     pub fn poll_readable(&self, offset: u64, level: Durability, waker: &Waker) -> Result<bool> {
-        self.log.poll_readable(offset, level, waker)
+        match &self.0 {
+            Target::Local(log) => log.poll_readable(offset, level, waker),
+            Target::Routed(routed) => routed.poll_readable(offset, waker),
+        }
     }
 
     /// The offset of the first record that is not deleted.
@@ -385,32 +428,40 @@ impl Partition {
     /// assert_eq!(log.log_start_offset(), 2);
     #[doc = example!(end)]
     pub fn log_start_offset(&self) -> u64 {
-        self.refreshed().bounds.start()
+        match &self.0 {
+            Target::Local(log) => refreshed(log).bounds.start(),
+            Target::Routed(routed) => routed.start(),
+        }
     }
 
     /// The offset before which all records survive a power cut.
+    ///
+    /// In a cluster, this is the [end of the log](Self::log_end_offset).
     ///
     #[doc = example!(abc)]
     /// log.append_with(Durability::Written, [Record::new("d")]).wait()?;
     /// assert_eq!((log.durable_offset(), log.log_end_offset()), (3, 4));
     #[doc = example!(end)]
     pub fn durable_offset(&self) -> u64 {
-        self.refreshed().bounds.durable()
+        match &self.0 {
+            Target::Local(log) => refreshed(log).bounds.durable(),
+            Target::Routed(routed) => routed.refresh().end,
+        }
     }
 
     /// The offset that the next record gets.
+    ///
+    /// In a cluster, this asks the leader, so it covers all records that any broker has
+    /// acknowledged. If no leader responds within two seconds, it returns the last known end.
     ///
     #[doc = example!(abc)]
     /// assert_eq!(log.log_end_offset(), 3);
     #[doc = example!(end)]
     pub fn log_end_offset(&self) -> u64 {
-        self.refreshed().bounds.end()
-    }
-
-    /// The log after a refresh. If the refresh fails, the log keeps the offsets that it knew.
-    fn refreshed(&self) -> &Log {
-        let _ = self.log.refresh();
-        &self.log
+        match &self.0 {
+            Target::Local(log) => refreshed(log).bounds.end(),
+            Target::Routed(routed) => routed.refresh().end,
+        }
     }
 
     /// Deletes all records before the offset `before`, and returns the new start offset.
@@ -430,11 +481,7 @@ impl Partition {
     #[doc(alias = "deleteRecords")]
     pub fn delete_records(&self, before: u64) -> Result<u64> {
         self.ensure_not_internal()?;
-        if self.is_replicated() {
-            self.delete_on_all(before)
-        } else {
-            self.delete_here(before)
-        }
+        self.delete_here(before)
     }
 
     /// Removes all records from the offset `from` on, and returns the new end.
@@ -493,11 +540,14 @@ impl Partition {
     /// - `Corrupt`: a record is damaged. Repair the partition first.
     /// - `Poisoned`, `Io`: a write has failed, or an old file could not be removed.
     /// - `Closed`, `ReadOnly`: this handle cannot write.
+    /// - `Unavailable`: this broker of a cluster has no replica.
     pub fn compact(&self) -> Result<()> {
         self.check_process()?;
-        let compacted = self.log.compact();
-        self.log.health.send_events();
-        compacted
+        self.with_files(|log| {
+            let compacted = log.compact();
+            log.health.send_events();
+            compacted
+        })
     }
 
     /// Does the background work that is due: syncs, completing files, and retention.
@@ -517,11 +567,17 @@ impl Partition {
     /// compaction or the removal of old files from working, until a later attempt has succeeded.
     pub fn maintain(&self) -> Result<()> {
         self.check_process()?;
-        let maintained = self.log.maintain();
-        self.log.health.send_events();
-        maintained?;
-        let activities = [Activity::Compaction, Activity::Deletion];
-        self.log.health.ensure_working(&activities)
+        let maintain = |log: &Arc<Log>| {
+            let maintained = log.maintain();
+            log.health.send_events();
+            maintained?;
+            log.health
+                .ensure_working(&[Activity::Compaction, Activity::Deletion])
+        };
+        match &self.0 {
+            Target::Local(log) => maintain(log),
+            Target::Routed(routed) => routed.with_replica(maintain).map(drop),
+        }
     }
 
     /// Recovers the partition after a failed write or sync.
@@ -544,8 +600,7 @@ impl Partition {
     /// cluster: open the broker again.
     pub fn reopen(&self) -> Result<()> {
         // The next checkpoint would count records that this replica has lost.
-        self.ensure_not_replicated("is opened again with its broker")?;
-        self.log.reopen()
+        self.own_log("is opened again with its broker")?.reopen()
     }
 
     /// Syncs and closes the partition.
@@ -571,11 +626,11 @@ impl Partition {
     /// `Unsupported` in a cluster: close the broker.
     pub fn close(&self) -> Result<()> {
         // This broker could not apply the next change.
-        self.ensure_not_replicated("is closed with its broker")?;
-        if self.close_here()? {
+        let log = self.own_log("is closed with its broker")?;
+        if log.close()? {
             Ok(())
         } else {
-            Err(self.log.health.refusal())
+            Err(log.health.refusal())
         }
     }
 
@@ -593,10 +648,13 @@ impl Partition {
     /// `ReadOnly`: such a handle recovers nothing. `Closed` if the partition was closed, `Poisoned`
     /// if a write has failed.
     pub fn recovery_report(&self) -> Result<RecoveryReport> {
-        self.log.recovery_report()
+        self.with_files(|log| log.recovery_report())
     }
 
     /// The sizes, offsets and health of the partition at this moment.
+    ///
+    /// In a cluster, they are those of the replica on this broker. Without one, the offsets are
+    /// the leader's, and the sizes are 0.
     ///
     #[doc = example!(abc)]
     /// let stats = log.stats()?;
@@ -606,23 +664,27 @@ impl Partition {
     /// # Errors
     /// `Io` or `Corrupt` if a file cannot be read. [`health`](Self::health) works even then.
     pub fn stats(&self) -> Result<PartitionStats> {
-        let log = &*self.log;
-        let facts = lookup::retry_if_log_changed(log, || {
-            log.refresh()?;
-            log.all_facts().into_iter().collect::<Result<Vec<_>>>()
-        })?;
-        // A writer does not open a damaged log.
-        if let Some(follower) = &log.follower {
-            follower.ensure_undamaged(log)?;
-        }
+        let routed = match &self.0 {
+            Target::Local(log) => return stats(log, self.health()),
+            Target::Routed(routed) => routed,
+        };
+        let health = self.health();
+        let offsets = match routed.with_replica(|log| stats(log, health.clone())) {
+            Ok(Some(stats)) => return Ok(stats),
+            Ok(None) => {
+                let offsets = routed.look_up(OffsetQuery::Ends)?;
+                offsets.log_start..offsets.log_end
+            }
+            // The health says why the replica cannot be read.
+            Err(_) if health.stopped.is_some() => routed.noted(),
+            Err(error) => return Err(error),
+        };
         Ok(PartitionStats {
-            log_start_offset: log.bounds.start(),
-            durable_offset: log.bounds.durable(),
-            log_end_offset: log.bounds.end(),
-            segment_count: facts.len(),
-            disk_bytes: facts.iter().map(|segment| segment.bytes).sum(),
-            is_open: log.has_open_files(),
-            health: self.health(),
+            log_start_offset: offsets.start,
+            durable_offset: offsets.end,
+            log_end_offset: offsets.end,
+            health,
+            ..PartitionStats::default()
         })
     }
 
@@ -634,7 +696,10 @@ impl Partition {
         if !self.has_failed() && self.check_process().is_err() {
             return Health::default();
         }
-        self.log.health.snapshot()
+        match &self.0 {
+            Target::Local(log) => log.health.snapshot(),
+            Target::Routed(routed) => routed.health(),
+        }
     }
 
     /// Reads everything, and lists all damage. If there is none, the list is empty.
@@ -657,8 +722,8 @@ impl Partition {
     ///
     /// # Errors
     /// `Io` if a file cannot be read, `Closed` if the partition was closed. `Poisoned` if a write
-    /// has failed, and records are missing since: call [`Partition::reopen`] first. Damage is no
-    /// error.
+    /// has failed, and records are missing since: call [`Partition::reopen`] first. `Unavailable` if
+    /// this broker of a cluster has no replica. Damage is no error.
     pub fn verify(&self) -> Result<Vec<Damage>> {
         self.verify_with_progress(|_| {})
     }
@@ -677,7 +742,7 @@ impl Partition {
     /// # Errors
     /// As for [`Partition::verify`].
     pub fn verify_with_progress(&self, mut progress: impl FnMut(u64)) -> Result<Vec<Damage>> {
-        repair::verify(&self.log, &mut progress)
+        self.with_files(|log| repair::verify(log, &mut progress))
     }
 
     /// Copies all good records of a damaged partition to a new partition.
@@ -738,9 +803,34 @@ impl Partition {
     }
 }
 
-/// For servers, which pass whole batches on.
+/// For servers, which pass whole batches on. All of this works on any broker of a cluster.
 #[allow(dead_code, reason = "only servers use it")]
 impl Partition {
+    /// Checks the bytes that a Kafka client has sent for this partition.
+    pub(crate) fn seal(&self, bytes: &[u8]) -> Result<SealedBatch> {
+        let now = self.shared().schedule.clock.timestamp();
+        self.live_settings().seal(self.id(), bytes, now)
+    }
+
+    /// Appends a batch that is complete. Only the receipt reports an error: no flush repeats it.
+    pub(crate) fn append_sealed(
+        &self,
+        mut batch: SealedBatch,
+        durability: Durability,
+        condition: Condition,
+    ) -> Receipt {
+        let receipt = match &self.0 {
+            Target::Local(log) => {
+                let stored = with_room(log, || {
+                    log.try_append_sealed(&mut batch, condition.expected_end())
+                });
+                stored.map(|records| appended(log, durability, records))
+            }
+            Target::Routed(routed) => routed.append_sealed(batch, condition),
+        };
+        receipt.unwrap_or_else(|error| Receipt::done(Err(error)))
+    }
+
     /// The batches from the one that holds `from` on, as they are stored.
     ///
     /// This does not wait for records. At the end of the log it returns no batch, and the caller
@@ -749,27 +839,40 @@ impl Partition {
     /// # Errors
     /// By the receipt, as for [`Partition::read`].
     pub(crate) fn fetch(&self, from: u64, limits: FetchLimits) -> Receipt<Fetched> {
-        let fetched = self.log.fetch(from, limits).and_then(|fetched| {
-            let (start, end) = (fetched.log_start, self.log.bounds.end());
-            if fetched.batches.is_empty() && !(start..=end).contains(&from) {
-                bail!(
-                    OutOfRange,
-                    "offset {from}: the log has the offsets {start} to {end}"
-                );
-            }
-            Ok(fetched)
-        });
-        Receipt::done(fetched)
+        match &self.0 {
+            Target::Local(log) => Receipt::done(log.fetch(from, limits).and_then(|fetched| {
+                fetched.ensure_within(from, log.bounds.end())?;
+                Ok(fetched)
+            })),
+            Target::Routed(routed) => routed.fetch(from, limits),
+        }
     }
 
     /// The start of the log, the end of the records at `level`, and the record that `query` names.
+    /// The answer covers all records that were acknowledged before this call.
     pub(crate) fn offsets(&self, query: OffsetQuery, level: Durability) -> Receipt<Offsets> {
-        Receipt::done(self.log.offsets(query, level))
+        match &self.0 {
+            Target::Local(log) => Receipt::done(log.offsets(query, level)),
+            Target::Routed(routed) => routed.offsets(query),
+        }
     }
 }
 
-/// For the rest of the crate.
+/// Opening and closing.
 impl Partition {
+    pub(crate) fn local(log: Arc<Log>) -> Self {
+        Self(Target::Local(log))
+    }
+
+    pub(crate) fn routed(
+        id: TopicPartition,
+        settings: TopicOptions,
+        shared: &Arc<Shared>,
+        route: Arc<dyn Route>,
+    ) -> Self {
+        Self(Target::Routed(Routed::new(id, settings, shared, route)))
+    }
+
     /// Opens or creates the partition `id` of a broker. It is read-only if the broker is.
     pub(crate) fn open_shared(
         directory: Arc<dyn Directory>,
@@ -777,226 +880,152 @@ impl Partition {
         settings: TopicOptions,
         shared: &Arc<Shared>,
     ) -> Result<Self> {
-        let log = Log::open(directory, id, settings, shared)?;
-        Ok(Self { log, replica: None })
+        Log::open(directory, id, settings, shared).map(Self::local)
     }
 
-    pub(crate) fn log(&self) -> &Log {
-        &self.log
-    }
-
-    pub(crate) fn id(&self) -> &TopicPartition {
-        &self.log.id
-    }
-
-    pub(crate) fn settings(&self) -> TopicOptions {
-        self.log.settings.get()
+    /// Opens the replica of a routed partition, if there is one. Fails if it cannot be read.
+    pub(crate) fn ensure_replica_is_usable(&self) -> Result<()> {
+        match &self.0 {
+            Target::Local(_) => Ok(()),
+            Target::Routed(routed) => routed.replica().map(drop),
+        }
     }
 
     /// Changes the settings. They apply to the next append, and to all existing segments.
     pub(crate) fn set_settings(&self, settings: TopicOptions) {
-        self.log.change_settings(settings);
+        match &self.0 {
+            Target::Local(log) => log.change_settings(settings),
+            Target::Routed(routed) => routed.settings.set(&routed.id.topic, settings),
+        }
+    }
+
+    /// Lets all later calls fail, without a sync. Waiting readers of a routed partition are woken
+    /// by its replica or its route, which the caller has to close as well.
+    pub(crate) fn abandon(&self) {
+        match &self.0 {
+            Target::Local(log) => {
+                log.abandon();
+                log.bounds.wake_all();
+            }
+            Target::Routed(routed) => routed
+                .health
+                .close(error!(Closed, "the partition was closed or deleted")),
+        }
+    }
+
+    /// Waits until another thread has finished closing the partition. Only then is it known whether
+    /// records are lost.
+    #[cold]
+    pub(crate) fn wait_for_close(&self) {
+        if let Target::Local(log) = &self.0 {
+            log.wait_for_close();
+        }
+    }
+}
+
+/// What both kinds of partition have.
+impl Partition {
+    #[inline]
+    pub(crate) fn id(&self) -> &TopicPartition {
+        match &self.0 {
+            Target::Local(log) => &log.id,
+            Target::Routed(routed) => &routed.id,
+        }
+    }
+
+    #[inline]
+    fn shared(&self) -> &Shared {
+        match &self.0 {
+            Target::Local(log) => &log.shared,
+            Target::Routed(routed) => &routed.shared,
+        }
+    }
+
+    #[inline]
+    fn live_settings(&self) -> &LiveSettings {
+        match &self.0 {
+            Target::Local(log) => &log.settings,
+            Target::Routed(routed) => &routed.settings,
+        }
+    }
+
+    #[inline]
+    fn monitor(&self) -> &Arc<Monitor> {
+        match &self.0 {
+            Target::Local(log) => &log.health,
+            Target::Routed(routed) => &routed.health,
+        }
+    }
+
+    fn unreported(&self) -> &UnreportedErrors {
+        match &self.0 {
+            Target::Local(log) => &log.unreported,
+            Target::Routed(routed) => &routed.unreported,
+        }
+    }
+
+    /// Whether appends go to a leader, which gives out their offsets later.
+    #[inline]
+    pub(crate) fn is_replicated(&self) -> bool {
+        cfg!(feature = "cluster") && matches!(self.0, Target::Routed(_))
+    }
+
+    /// Whether the files of the partition are in this process's directory.
+    #[cfg(any(feature = "http", all(test, feature = "cluster-simulation")))]
+    pub(crate) fn has_files(&self) -> bool {
+        match &self.0 {
+            Target::Local(_) => true,
+            Target::Routed(routed) => !matches!(routed.replica(), Ok(None)),
+        }
+    }
+
+    /// The log, if this handle alone decides what happens to it. `refusal` completes the sentence
+    /// about a partition of a cluster.
+    #[inline]
+    pub(crate) fn own_log(&self, refusal: &str) -> Result<&Arc<Log>> {
+        match &self.0 {
+            Target::Local(log) => Ok(log),
+            Target::Routed(_) => Err(error!(Unsupported, "a partition of a cluster {refusal}")),
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn log(&self) -> &Log {
+        self.own_log("has no log of its own").unwrap()
+    }
+
+    /// Calls `act` with the log or the replica in this process's directory.
+    fn with_files<T>(&self, mut act: impl FnMut(&Arc<Log>) -> Result<T>) -> Result<T> {
+        match &self.0 {
+            Target::Local(log) => act(log),
+            Target::Routed(routed) => routed.with_files(act),
+        }
+    }
+
+    pub(crate) fn settings(&self) -> TopicOptions {
+        self.live_settings().get()
     }
 
     /// The level that the receipts of appends wait for.
     #[inline]
     pub(crate) fn durability(&self) -> Durability {
-        self.log.settings.durability()
+        self.live_settings().durability()
     }
 
     /// Whether records without a key are refused, because the partition is compacted by key.
     #[inline]
     pub(crate) fn needs_keys(&self) -> bool {
-        self.log.settings.needs_keys()
+        self.live_settings().needs_keys()
     }
 
     #[inline]
     pub(crate) fn batch_bytes_max(&self) -> usize {
-        self.log.settings.batch_bytes_max()
-    }
-
-    /// Fails if a record cannot be stored even in a batch of its own.
-    #[cold]
-    pub(crate) fn check_record(&self, record: &Record<'_>) -> Result<()> {
-        let mut batch = Batch::new();
-        batch.push(record);
-        self.log.settings.validate(self.id(), &batch)
-    }
-
-    /// Stores a batch and empties it, if the log ends at `expected_end` or none is given. This only
-    /// blocks at a limit. After an error the batch is unchanged.
-    ///
-    /// The caller has to call [`Partition::wake_readers`] when it has released its locks.
-    #[inline]
-    pub(crate) fn store(&self, batch: &mut Batch, expected_end: Option<u64>) -> Result<Appended> {
-        loop {
-            if let Some(records) = self.try_store(batch, expected_end)? {
-                return Ok(records);
-            }
-            self.make_room()?;
-        }
-    }
-
-    /// Like [`Partition::store`], but returns `None` at a limit. [`Partition::make_room`] then
-    /// waits until there is room again.
-    #[inline]
-    pub(crate) fn try_store(
-        &self,
-        batch: &mut Batch,
-        expected_end: Option<u64>,
-    ) -> Result<Option<Appended>> {
-        self.log.try_append(batch, expected_end)
-    }
-
-    /// As [`Log::make_room`].
-    #[cold]
-    pub(crate) fn make_room(&self) -> Result<()> {
-        self.log.make_room()
-    }
-
-    /// Calls the wakers that wait for new records.
-    #[inline]
-    pub(crate) fn wake_readers(&self) {
-        self.log.bounds.wake(Durability::Written);
-    }
-
-    /// Calls all wakers that wait for this partition.
-    pub(crate) fn wake_all(&self) {
-        self.log.bounds.wake_all();
-    }
-
-    /// Unregisters a waker that [`Partition::poll_readable`] has registered.
-    pub(crate) fn forget(&self, waker: &Waker) {
-        self.log.bounds.forget(waker);
-    }
-
-    /// The receipt for records that were stored.
-    #[inline]
-    pub(crate) fn receipt(&self, durability: Durability, records: Appended) -> Receipt {
-        let Appended {
-            offset,
-            next_offset,
-            ..
-        } = records;
-        let stored = Stored {
-            partition: self.log.id.partition,
-            offset,
-            next_offset,
-        };
-        match durability {
-            Durability::Written => Receipt::done(Ok(stored)),
-            Durability::Durable => Receipt::appended(stored, self.log.clone(), records),
-        }
-    }
-
-    /// The receipt for records that were not stored. A caller that has passed an `expected_end` has
-    /// to check the receipt, so no flush repeats that error.
-    #[cold]
-    pub(crate) fn refused(&self, error: Error, expected_end: Option<u64>) -> Receipt {
-        let refused = Refused {
-            error,
-            is_seen: expected_end.is_some().into(),
-            first_error: self.log.unreported.of_receipts.clone(),
-            health: self.log.health.clone(),
-        };
-        Receipt::pending(Arc::new(refused), 0)
-    }
-
-    /// Notes an error that the next flush of a producer returns. If no flush follows, closing the
-    /// partition returns it.
-    pub(crate) fn note_unflushed(&self, error: &Error) {
-        self.log.health.failed(Activity::Append, error);
-        self.log.unreported.add_of_producer(error);
-    }
-
-    /// Forgets one of these errors, because a flush returns it now.
-    pub(crate) fn forget_unflushed(&self) {
-        self.log.unreported.remove_of_producer();
-    }
-
-    /// Returns the error of an append that no caller may have seen, once.
-    pub(crate) fn report_error(&self) -> Result<()> {
-        self.log.unreported.take()
-    }
-
-    /// Counts a producer's batch that is not appended yet, until [`Partition::close_batch`].
-    pub(crate) fn open_batch(&self) {
-        self.log.open_batch_count.fetch_add(1, Ordering::SeqCst);
-    }
-
-    /// Ends [`Partition::open_batch`], after the batch was appended or has failed.
-    pub(crate) fn close_batch(&self) {
-        self.log.open_batch_count.fetch_sub(1, Ordering::SeqCst);
-    }
-
-    /// Whether records that were sent before this call may still appear after the end of the log.
-    ///
-    /// They may linger in a producer. Or their write has failed, and recovery may find them.
-    pub(crate) fn may_lack_records(&self) -> bool {
-        self.log.open_batch_count.load(Ordering::SeqCst) > 0 || self.has_failed()
-    }
-
-    /// As [`DurableLog::wait_durable`].
-    pub(crate) fn wait_durable(&self, records: &Appended, waker: Option<&Waker>) -> Result<bool> {
-        self.log.wait_durable(records, waker)
-    }
-
-    /// All records of the partition, as if they were one batch.
-    pub(crate) fn all_appended(&self) -> Appended {
-        self.log.bounds.all_appended()
-    }
-
-    /// Catches up with a writer in another process, and returns all records that have reached
-    /// `level`. Unlike the public offsets, this can return an error.
-    pub(crate) fn refresh(&self, level: Durability) -> Result<Appended> {
-        self.log.refresh()?;
-        let mut records = self.all_appended();
-        records.next_offset = self.log.bounds.visible_end(level);
-        Ok(records)
-    }
-
-    /// The count of truncations, for [`Partition::has_lost`].
-    pub(crate) fn truncations(&self) -> u64 {
-        self.log.bounds.truncation_count()
-    }
-
-    /// Whether a truncation or a failed sync has removed some of these records.
-    pub(crate) fn has_lost(&self, records: &Appended) -> bool {
-        self.log.bounds.has_lost(records)
-    }
-
-    /// The error for a producer that may have lost records since there were `truncations`.
-    pub(crate) fn cut_since(&self, truncations: u64) -> Option<Error> {
-        if self.is_replicated() {
-            // The other brokers have what this replica has lost.
-            return None;
-        }
-        let end = self.log.bounds.truncations.read().since(truncations)?;
-        Some(error!(
-            Conflict,
-            "the log was truncated at offset {end}, perhaps with records that were not flushed"
-        ))
-    }
-
-    /// As [`Log::replaced_to`].
-    pub(crate) fn replaced_to(&self) -> u64 {
-        self.log.replaced_to()
+        self.live_settings().batch_bytes_max()
     }
 
     /// Whether another process may write to the partition, and this one never does.
     pub(crate) fn is_read_only(&self) -> bool {
-        self.log.follower.is_some()
-    }
-
-    /// Makes a read-only partition notice when the writer deletes its topic. `is_same_topic` is
-    /// called whenever the files have changed.
-    pub(crate) fn follow_topic(
-        &self,
-        is_same_topic: impl Fn() -> Result<bool> + Send + Sync + 'static,
-    ) {
-        if let Some(follower) = &self.log.follower {
-            follower.watch_topic(Box::new(is_same_topic));
-        }
+        self.shared().lock.is_none()
     }
 
     /// Whether a record was read from this topic, and not from an earlier one with the same name.
@@ -1007,26 +1036,26 @@ impl Partition {
 
     /// Fails if this process does not own the directory any more, for example in a forked child.
     pub(crate) fn check_process(&self) -> Result<()> {
-        self.log.shared.check()
+        self.shared().check()
     }
 
     /// Whether the partition takes no more records, because it is closed or a write has failed.
     #[inline]
     pub(crate) fn has_failed(&self) -> bool {
-        self.log.refuses_writes()
+        self.monitor().refuses_writes()
     }
 
     /// Whether the partition was closed, or deleted with its topic.
     #[inline]
     pub(crate) fn is_closed(&self) -> bool {
-        self.has_failed() && self.log.health.refusal().kind() == ErrorKind::Closed
+        self.monitor().is_closed()
     }
 
     /// Fails if the partition was closed or deleted.
     #[inline]
     pub(crate) fn check_not_closed(&self) -> Result<()> {
         if self.is_closed() {
-            self.log.ensure_healthy()
+            Err(self.monitor().refusal())
         } else {
             Ok(())
         }
@@ -1039,56 +1068,359 @@ impl Partition {
         }
         Ok(())
     }
+}
 
-    /// Fails for a replicated partition. `reason` completes the sentence about it.
-    fn ensure_not_replicated(&self, reason: &str) -> Result<()> {
-        if self.is_replicated() {
-            bail!(
-                Unsupported,
-                "a partition that other brokers have copies of {reason}"
-            );
-        }
-        Ok(())
+/// Appending in steps, for producers, groups and stream processes.
+impl Partition {
+    /// Fails if a record cannot be stored even in a batch of its own.
+    #[cold]
+    pub(crate) fn check_record(&self, record: &Record<'_>) -> Result<()> {
+        let mut batch = Batch::new();
+        batch.push(record);
+        self.live_settings().validate(self.id(), &batch)
     }
 
-    /// Deletes all records before `before` from this broker's replica, also in an internal topic.
+    /// Stores a batch in a local log and empties it, if the log ends at `expected_end` or none is
+    /// given. This only blocks at a limit. After an error the batch is unchanged.
+    ///
+    /// The caller has to call [`Partition::wake_readers`] when it has released its locks.
+    #[inline]
+    pub(crate) fn store(&self, batch: &mut Batch, expected_end: Option<u64>) -> Result<Appended> {
+        store(self.own_log(STORES_LATER)?, batch, expected_end)
+    }
+
+    /// Like [`Partition::store`], but returns `None` at a limit. [`Partition::make_room`] then
+    /// waits until there is room again.
+    #[inline]
+    pub(crate) fn try_store(
+        &self,
+        batch: &mut Batch,
+        expected_end: Option<u64>,
+    ) -> Result<Option<Appended>> {
+        self.own_log(STORES_LATER)?.try_append(batch, expected_end)
+    }
+
+    /// As [`Log::make_room`].
+    #[cold]
+    pub(crate) fn make_room(&self) -> Result<()> {
+        self.own_log(STORES_LATER)?.make_room()
+    }
+
+    /// Sends a batch of a [replicated](Self::is_replicated) partition to its leader, and empties
+    /// it. `done` hears where it was stored. After an error the batch is unchanged.
+    pub(crate) fn send(&self, batch: &mut Batch, done: Arc<dyn Done>) -> Result<()> {
+        match &self.0 {
+            Target::Local(_) => unreachable!("a local log has no leader"),
+            Target::Routed(routed) => routed.send(batch, Condition::None, done),
+        }
+    }
+
+    /// Blocks while too many records are queued for the leader.
+    #[inline]
+    pub(crate) fn wait_for_leader(&self, timeout: Duration) -> Result<()> {
+        match &self.0 {
+            Target::Local(_) => Ok(()),
+            Target::Routed(routed) => routed.wait_for_room(timeout),
+        }
+    }
+
+    /// Calls the wakers that wait for the records that were just stored.
+    #[inline]
+    pub(crate) fn wake_readers(&self) {
+        if let Target::Local(log) = &self.0 {
+            log.bounds.wake(Durability::Written);
+        }
+    }
+
+    /// The receipt for records that were stored. A leader acknowledges only durable records.
+    #[inline]
+    pub(crate) fn receipt(&self, durability: Durability, records: Appended) -> Receipt {
+        match &self.0 {
+            Target::Local(log) => receipt(log, durability, records),
+            Target::Routed(routed) => Receipt::done(Ok(stored(&routed.id, records))),
+        }
+    }
+
+    /// The receipt for records that were not stored. A caller that has set a condition has to check
+    /// the receipt, so no flush repeats that error.
+    #[cold]
+    fn refused(&self, error: Error, condition: Condition) -> Receipt {
+        let refused = Refused {
+            error,
+            is_seen: (condition != Condition::None).into(),
+            first_error: self.unreported().of_receipts.clone(),
+            health: self.monitor().clone(),
+        };
+        Receipt::pending(Arc::new(refused), 0)
+    }
+
+    /// Notes an error that the next flush of a producer returns. If no flush follows, closing the
+    /// partition returns it.
+    pub(crate) fn note_unflushed(&self, error: &Error) {
+        self.monitor().failed(Activity::Append, error);
+        self.unreported().add_of_producer(error);
+    }
+
+    /// Forgets one of these errors, because a flush returns it now.
+    pub(crate) fn forget_unflushed(&self) {
+        self.unreported().remove_of_producer();
+    }
+
+    /// Returns the error of an append that no caller may have seen, once.
+    pub(crate) fn report_error(&self) -> Result<()> {
+        self.unreported().take()
+    }
+
+    /// Counts a producer's batch that is not appended yet, until [`Partition::close_batch`].
+    pub(crate) fn open_batch(&self) {
+        if let Target::Local(log) = &self.0 {
+            log.open_batch_count.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    /// Ends [`Partition::open_batch`], after the batch was appended or has failed.
+    pub(crate) fn close_batch(&self) {
+        if let Target::Local(log) = &self.0 {
+            log.open_batch_count.fetch_sub(1, Ordering::SeqCst);
+        }
+    }
+
+    /// Whether records that were sent before this call may still appear after the end of the log.
+    ///
+    /// They may linger in a producer, which may be on another broker. Or their write has failed,
+    /// and recovery may find them.
+    pub(crate) fn may_lack_records(&self) -> bool {
+        match &self.0 {
+            Target::Local(log) => {
+                log.open_batch_count.load(Ordering::SeqCst) > 0 || log.refuses_writes()
+            }
+            Target::Routed(_) => true,
+        }
+    }
+
+    /// As [`DurableLog::wait_durable`].
+    pub(crate) fn wait_durable(&self, records: &Appended, waker: Option<&Waker>) -> Result<bool> {
+        match &self.0 {
+            Target::Local(log) => log.wait_durable(records, waker),
+            Target::Routed(_) => Ok(true),
+        }
+    }
+
+    /// Deletes all records before `before`, also in an internal topic.
     pub(crate) fn delete_here(&self, before: u64) -> Result<u64> {
-        self.log.delete_records(before)
+        match &self.0 {
+            Target::Local(log) => log.delete_records(before),
+            Target::Routed(routed) => routed.delete_records(before),
+        }
     }
 
     /// Truncates the log, also if it belongs to an internal topic.
     pub(crate) fn truncate_here(&self, from: u64) -> Result<u64> {
-        self.ensure_not_replicated("cannot be truncated")?;
-        self.log.truncate(from)
+        self.own_log("cannot be truncated")?.truncate(from)
     }
 
     /// As [`Log::roll`].
     pub(crate) fn roll_segment(&self) -> Result<()> {
-        self.log.roll()
-    }
-
-    /// Closes the partition with its broker. Returns `false` if it was closed before.
-    pub(crate) fn close_here(&self) -> Result<bool> {
-        self.log.close()
-    }
-
-    /// Waits until another thread has finished closing the partition. Only then is it known whether
-    /// records are lost.
-    #[cold]
-    pub(crate) fn wait_for_close(&self) {
-        self.log.wait_for_close();
-    }
-
-    /// Lets all later calls fail, because the files will be removed.
-    pub(crate) fn abandon(&self) {
-        self.abandon_silently();
-        self.wake_all();
-    }
-
-    /// Like [`Partition::abandon`], but the caller has to call [`Partition::wake_all`] later.
-    pub(crate) fn abandon_silently(&self) {
-        self.log.abandon();
+        self.with_files(|log| log.roll())
     }
 }
 
-debug!(Partition, |partition| id: partition.log.id, path: partition.log.directory.path(), end: partition.log.bounds.end());
+/// Offsets and truncations, for readers. A routed partition is never truncated.
+impl Partition {
+    /// The offsets of the log, as far as this process knows. Unlike the public offsets, this never
+    /// waits for the network.
+    pub(crate) fn known_offsets(&self) -> Range<u64> {
+        match &self.0 {
+            Target::Local(log) => {
+                let bounds = &refreshed(log).bounds;
+                bounds.start()..bounds.end()
+            }
+            Target::Routed(routed) => routed.known(),
+        }
+    }
+
+    /// Brings the known offsets of these partitions up to date, as [`Partition::log_end_offset`]
+    /// does. All leaders are asked at the same time.
+    ///
+    /// # Errors
+    /// `Unavailable` if a leader does not respond, and no replica can stand in for it.
+    pub(crate) fn ask_leaders<'a>(partitions: impl IntoIterator<Item = &'a Self>) -> Result<()> {
+        let begin = |partition: &'a Self| match &partition.0 {
+            Target::Local(_) => None,
+            Target::Routed(routed) => Some((routed, routed.begin_refresh(OffsetQuery::Ends))),
+        };
+        let queries: Vec<_> = partitions.into_iter().filter_map(begin).collect();
+        let mut result = Ok(());
+        for (routed, query) in queries {
+            if routed.finish_refresh(query).is_none() {
+                result = result.and(routed.ensure_replica());
+            }
+        }
+        result
+    }
+
+    /// Like [`Partition::offsets`], but a replica in this process answers at once, if there is one.
+    pub(crate) fn nearest_offsets(&self, query: OffsetQuery) -> Receipt<Offsets> {
+        match &self.0 {
+            Target::Local(log) => Receipt::done(log.offsets(query, Durability::Written)),
+            Target::Routed(routed) => routed.nearest_offsets(query),
+        }
+    }
+
+    /// Blocks for a receipt of [`Partition::nearest_offsets`], as long as a read would.
+    pub(crate) fn wait_for_offsets(&self, offsets: &Receipt<Offsets>) {
+        if let Target::Routed(routed) = &self.0 {
+            // The caller finds the result in the receipt.
+            let _ = routed.block_on(offsets);
+        }
+    }
+
+    /// All known records of the partition, as if they were one batch.
+    pub(crate) fn all_appended(&self) -> Appended {
+        match &self.0 {
+            Target::Local(log) => log.bounds.all_appended(),
+            Target::Routed(routed) => {
+                let known = routed.known();
+                Appended {
+                    offset: known.start,
+                    next_offset: known.end,
+                    truncations: 0,
+                }
+            }
+        }
+    }
+
+    /// Catches up with a writer in another process, and returns all known records that have reached
+    /// `level`. Unlike the public offsets, this can return an error.
+    pub(crate) fn refresh(&self, level: Durability) -> Result<Appended> {
+        match &self.0 {
+            Target::Local(log) => {
+                log.refresh()?;
+                let mut records = log.bounds.all_appended();
+                records.next_offset = log.bounds.visible_end(level);
+                Ok(records)
+            }
+            Target::Routed(routed) => routed.replica().map(|_| self.all_appended()),
+        }
+    }
+
+    /// Unregisters a waker that [`Partition::poll_readable`] has registered.
+    pub(crate) fn forget(&self, waker: &Waker) {
+        match &self.0 {
+            Target::Local(log) => log.bounds.forget(waker),
+            Target::Routed(routed) => routed.forget(waker),
+        }
+    }
+
+    /// The count of truncations, for [`Partition::has_lost`].
+    pub(crate) fn truncations(&self) -> u64 {
+        match &self.0 {
+            Target::Local(log) => log.bounds.truncation_count(),
+            Target::Routed(_) => 0,
+        }
+    }
+
+    /// Whether a truncation or a failed sync has removed some of these records.
+    pub(crate) fn has_lost(&self, records: &Appended) -> bool {
+        matches!(&self.0, Target::Local(log) if log.bounds.has_lost(records))
+    }
+
+    /// The error for a producer that may have lost records since there were `truncations`.
+    pub(crate) fn cut_since(&self, truncations: u64) -> Option<Error> {
+        let Target::Local(log) = &self.0 else {
+            return None;
+        };
+        let end = log.bounds.truncations.read().since(truncations)?;
+        Some(error!(
+            Conflict,
+            "the log was truncated at offset {end}, perhaps with records that were not flushed"
+        ))
+    }
+}
+
+/// Why a routed partition has no [`Partition::store`].
+const STORES_LATER: &str = "gets the offsets of its records from its leader";
+
+#[inline(always)]
+fn store(log: &Log, batch: &mut Batch, expected_end: Option<u64>) -> Result<Appended> {
+    with_room(log, || log.try_append(batch, expected_end))
+}
+
+/// Repeats an append until it meets no limit.
+#[inline(always)]
+fn with_room(
+    log: &Log,
+    mut try_append: impl FnMut() -> Result<Option<Appended>>,
+) -> Result<Appended> {
+    loop {
+        if let Some(records) = try_append()? {
+            return Ok(records);
+        }
+        log.make_room()?;
+    }
+}
+
+/// Wakes the readers of records that were just stored, and returns their receipt.
+#[inline(always)]
+fn appended(log: &Arc<Log>, durability: Durability, records: Appended) -> Receipt {
+    log.bounds.wake(Durability::Written);
+    receipt(log, durability, records)
+}
+
+#[inline]
+fn receipt(log: &Arc<Log>, durability: Durability, records: Appended) -> Receipt {
+    let stored = stored(&log.id, records);
+    match durability {
+        Durability::Written => Receipt::done(Ok(stored)),
+        Durability::Durable => Receipt::appended(stored, log.clone(), records),
+    }
+}
+
+#[inline]
+fn stored(id: &TopicPartition, records: Appended) -> Stored {
+    Stored {
+        partition: id.partition,
+        offset: records.offset,
+        next_offset: records.next_offset,
+    }
+}
+
+/// The log after a refresh. If the refresh fails, the log keeps the offsets that it knew.
+fn refreshed(log: &Log) -> &Log {
+    let _ = log.refresh();
+    log
+}
+
+fn stats(log: &Log, health: Health) -> Result<PartitionStats> {
+    let facts = lookup::retry_if_log_changed(log, || {
+        log.refresh()?;
+        log.all_facts().into_iter().collect::<Result<Vec<_>>>()
+    })?;
+    // A writer does not open a damaged log.
+    if let Some(follower) = &log.follower {
+        follower.ensure_undamaged(log)?;
+    }
+    Ok(PartitionStats {
+        log_start_offset: log.bounds.start(),
+        durable_offset: log.bounds.durable(),
+        log_end_offset: log.bounds.end(),
+        segment_count: facts.len(),
+        disk_bytes: facts.iter().map(|segment| segment.bytes).sum(),
+        is_open: log.has_open_files(),
+        health,
+    })
+}
+
+impl fmt::Debug for Partition {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = formatter.debug_struct("Partition");
+        fields.field("id", self.id());
+        match &self.0 {
+            Target::Local(log) => fields
+                .field("path", &log.directory.path())
+                .field("end", &log.bounds.end()),
+            Target::Routed(routed) => fields.field("end", &routed.noted().end),
+        };
+        fields.finish_non_exhaustive()
+    }
+}

@@ -158,6 +158,12 @@ impl SealedBatch {
         BatchRef::framed(&self.framed)
     }
 
+    /// The batch without its frame.
+    pub(crate) fn into_bytes(mut self) -> Vec<u8> {
+        self.framed.drain(..FRAME_LEN);
+        self.framed
+    }
+
     /// The frame and the batch, whose first record gets `offset`.
     pub(crate) fn framed(&mut self, offset: u64) -> &mut [u8] {
         put(self.bytes_mut(), 0, offset.to_be_bytes());

@@ -543,7 +543,7 @@ fn a_topic_cannot_have_the_name_of_something_else() {
 }
 
 #[test]
-fn a_consumer_hears_that_its_copy_does_not_fit() {
+fn a_broker_reads_more_than_fits_on_its_disk() {
     let (network, servers) = three();
     let fourth = open(&network, 4, SimDisk::new(4));
     let shard = wait_for("fair share", || {
@@ -576,10 +576,80 @@ fn a_consumer_hears_that_its_copy_does_not_fit() {
         .assign([("orders", partition)])
         .build()
         .unwrap();
+    let mut count = 0;
+    wait_for("records", || {
+        count += consumer.poll(Duration::from_millis(100)).unwrap().len();
+        (count == 8).then_some(())
+    });
+    let log = fourth
+        .broker
+        .topic("orders")
+        .unwrap()
+        .partition(partition)
+        .unwrap();
     assert_eq!(
-        consumer.poll(PATIENCE).unwrap_err().kind(),
-        ErrorKind::Poisoned
+        log.read(3)
+            .map(|records| records.unwrap().len())
+            .sum::<usize>(),
+        5
     );
+    assert_eq!(
+        log.last_record()
+            .unwrap()
+            .unwrap()
+            .first()
+            .unwrap()
+            .offset(),
+        7
+    );
+    assert_eq!(
+        log.offset_for_time(annals::Timestamp::from_millis(0))
+            .unwrap(),
+        Some(0)
+    );
+    assert_eq!(
+        log.read(9).next().unwrap().unwrap_err().kind(),
+        ErrorKind::OutOfRange
+    );
+    let stats = log.stats().unwrap();
+    assert_eq!((stats.log_end_offset, stats.disk_bytes), (8, 0));
+    assert_eq!(log.verify().unwrap_err().kind(), ErrorKind::Unavailable);
+}
+
+#[test]
+fn each_broker_knows_the_end_that_another_one_has_acknowledged() -> Result<()> {
+    let (_network, servers) = three();
+    servers[0]
+        .broker
+        .create_topic("orders", TopicOptions::new())?;
+    let topics: Vec<_> = servers
+        .iter()
+        .map(|server| wait_for("topic", || server.broker.topic("orders").ok()))
+        .collect();
+    let consumer = servers[0]
+        .broker
+        .consumer()
+        .group("billing")
+        .assign([("orders", 0)])
+        .build()?;
+    consumer.commit().wait()?;
+    for round in 0..60 {
+        let log = topics[round % 3].partition(0)?;
+        let end = log.append([Record::new("42")]).wait()?.next_offset();
+        let other = topics[(round + 1 + round / 30) % 3].partition(0)?;
+        match round % 4 {
+            0 => assert_eq!(consumer.lag()[0].1, end),
+            1 => assert_eq!(
+                servers[0].broker.describe_group("billing")?.partitions[0].lag(),
+                Some(end)
+            ),
+            _ => {
+                assert_eq!(other.log_end_offset(), end);
+                assert_eq!(other.read(end - 1).next().unwrap()?.len(), 1);
+            }
+        }
+    }
+    Ok(())
 }
 
 #[test]
@@ -968,7 +1038,7 @@ fn a_broker_that_was_alone_founds_a_cluster() {
 }
 
 #[test]
-fn five_brokers_share_the_copies() {
+fn five_brokers_share_the_replicas() {
     let (network, mut servers) = three();
     servers.extend([4, 5].map(|number| open(&network, number, SimDisk::new(number.into()))));
     let shards = wait_for("fair share", || {
@@ -1058,9 +1128,9 @@ fn five_brokers_share_the_copies() {
         (shard.number, to, from),
         (shard.number, from, 9),
     ] {
-        assert!(cluster.move_copy(shard, from, to).is_err());
+        assert!(cluster.move_replica(shard, from, to).is_err());
     }
-    cluster.move_copy(shard.number, from, to).unwrap();
+    cluster.move_replica(shard.number, from, to).unwrap();
     let expected: BTreeSet<_> = shard
         .brokers
         .iter()

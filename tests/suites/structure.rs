@@ -38,10 +38,12 @@ const MODULES: &[&str] = &[
 /// The modules of `cluster`, in the same order.
 const CLUSTER_MODULES: &[&str] = &[
     "mod",
+    "backend",
     "node",
     "bootstrap",
     "replicas",
     "controller",
+    "reads",
     "router",
     "shards",
     "shard",
@@ -63,6 +65,7 @@ const CLUSTER_MODULES: &[&str] = &[
     "state/catalog",
     "state/groups",
     "state/shard",
+    "replica_log",
     "types",
     "sim_runtime",
     "command",

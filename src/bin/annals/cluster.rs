@@ -239,7 +239,7 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
             certificates,
         } => certificates
             .connect(address)?
-            .move_copy(*shard, *from, *to)
+            .move_replica(*shard, *from, *to)
             .map_err(no_broker)?,
         Command::Remove {
             address,

@@ -449,7 +449,7 @@ fn copy(options: &RepairOptions, data: &DataDirectory, repaired: &mut Repaired) 
         // The copy would have the same damaged settings.
         return Err(error.into());
     }
-    let directory = create_copy(&from, &to)?;
+    let directory = apply_creation(&from, &to)?;
     let progress = progress(partition_count);
     for number in 0..partition_count {
         let to = to.join(number.to_string());
@@ -459,7 +459,7 @@ fn copy(options: &RepairOptions, data: &DataDirectory, repaired: &mut Repaired) 
                 .0
                 .push(repair_partition(&from, &to, partition, &progress)?);
         } else {
-            create_copy(&from, &to)?;
+            apply_creation(&from, &to)?;
             repaired.0.push(RepairedPartition {
                 topic: name.clone(),
                 partition: number,
@@ -504,7 +504,7 @@ fn repair_partition(
     progress: &Progress,
 ) -> Outcome<RepairedPartition> {
     let from = topic.join(partition.partition.to_string());
-    create_copy(&from, to)?;
+    apply_creation(&from, to)?;
     let log_start = Partition::open_read_only(&from).map_or(0, |log| log.log_start_offset());
     let lost_offsets =
         Partition::repair_with_progress(&from, to, progress.next_partition(log_start))?;
@@ -519,7 +519,7 @@ fn repair_partition(
 
 /// Creates the directory of a copy. It gets the owner of the original, who has to open it later.
 /// Files in it get the same owner.
-fn create_copy(original: &Path, copy: &Path) -> Outcome<RealDirectory> {
+fn apply_creation(original: &Path, copy: &Path) -> Outcome<RealDirectory> {
     let owner = std::fs::metadata(original)
         .map_err(|error| annals::Error::from(error).at(original.display()));
     let owner = owner.map_err(missing(NO_PARTITION))?;

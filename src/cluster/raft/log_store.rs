@@ -8,6 +8,7 @@
 use crate::cluster::codec::{Mirror, Wire};
 use crate::cluster::raft::hard_state::HardStateFile;
 use crate::cluster::types::{Entry, LogId, Types, Vote, entry_len, on_disk};
+use crate::log::retention;
 use crate::partition::Partition;
 use crate::receipt::Durability;
 use crate::record::Record;
@@ -107,7 +108,8 @@ impl Journal {
 
     /// The index of the oldest entry to keep, if the journal is to keep at least `bytes`.
     pub(crate) fn first_of_last(&self, bytes: u64) -> Result<u64> {
-        Ok(self.log.expired_before(Retention::Bytes(bytes))? + self.hard_state.get().shift)
+        let log = self.log.own_log("is no journal")?;
+        Ok(retention::expired_before(log, Retention::Bytes(bytes))? + self.hard_state.get().shift)
     }
 
     fn append_entry(&self, entry: Entry) -> Result<()> {

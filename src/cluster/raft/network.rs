@@ -117,7 +117,7 @@ impl Connection {
             let timeout = timeout_for(work.max(1 << 20));
             match self
                 .rpc
-                .call(&self.address(), Lane::Copies, &request, timeout)
+                .call(&self.address(), Lane::Fetch, &request, timeout)
                 .await?
             {
                 InstallResponse::Next(next) => position = next.min(bytes.len() as u64) as usize,

@@ -17,13 +17,13 @@ use crate::cluster::metadata::Metadata;
 use crate::cluster::proposals::ProposalQueue;
 use crate::cluster::raft::hard_state::CheckpointFile;
 use crate::cluster::raft::log_store::Journal;
+use crate::cluster::replica_log::ReplicaLog;
 use crate::cluster::state::catalog::{TopicState, parse_settings};
 use crate::cluster::state::groups::GroupState;
 use crate::cluster::state::shard::PartitionState;
 use crate::cluster::state::{Digest, Session, Snapshot, SnapshotMeta, State};
 use crate::cluster::types::{Entry, LogId, StoredMembers, Types, ensure_level, on_disk};
 use crate::group::{Groups, MemberDescription};
-use crate::partition::Partition;
 use crate::record::{FRAME_LEN, place};
 use crate::replication::{CATALOG, Command, diverged, shard_of};
 use crate::{Error, ErrorKind, Result};
@@ -66,9 +66,9 @@ pub(crate) fn initial_state(broker: &Broker, shard: u32) -> Result<State> {
         for partition in
             (0..options.partitions).filter(|partition| shard_of(id, *partition) == shard)
         {
-            let log = topic.partition_here(partition)?;
+            let log = ReplicaLog(topic.log(partition)?);
             // An earlier process may have been killed before it synced its last records.
-            log.sync_copy()?;
+            log.sync()?;
             let (start, end) = (log.log_start_offset(), log.log_end_offset());
             let last_batch = log.batch_summary(end.saturating_sub(1))?;
             let row = PartitionState {
@@ -379,7 +379,7 @@ impl StateMachine {
                 place(&mut framed, offset, state.epoch);
                 self.metadata
                     .with_partition(broker, (*topic_id, *partition), |log| {
-                        log.append_copy(&mut framed, None)
+                        log.append(&mut framed, None)
                     })?;
                 inner.unsynced.insert((*topic_id, *partition), index);
                 return Ok(());
@@ -392,7 +392,7 @@ impl StateMachine {
                 return self
                     .metadata
                     .with_partition(broker, (*topic_id, *partition), |log| {
-                        log.delete_here(*before)
+                        log.delete_records(*before)
                     })
                     .map(drop);
             }
@@ -403,13 +403,13 @@ impl StateMachine {
             Command::CreateTopic { name, settings } => {
                 let (id, options) = parse_settings(settings)?;
                 metadata.note_change(index);
-                broker.create_copy(name, id, options)?;
+                broker.apply_creation(name, id, options)?;
                 metadata.set(id, name, options.partitions);
             }
             Command::AlterTopic { name, settings, .. } => {
                 let (id, options) = parse_settings(settings)?;
                 metadata.note_change(index);
-                broker.alter_copy(name, options)?;
+                broker.apply_alteration(name, options)?;
                 metadata.set(id, name, options.partitions);
                 sync_offsets(state, groups)?;
             }
@@ -418,7 +418,7 @@ impl StateMachine {
                 // that it has not deleted yet.
                 metadata.note_change(index);
                 metadata.remove(*topic_id);
-                broker.delete_copy(name, *topic_id)?;
+                broker.apply_deletion(name, *topic_id)?;
                 sync_offsets(state, groups)?;
             }
             Command::Place { .. } => {
@@ -485,7 +485,7 @@ impl StateMachine {
     ) -> Result<()> {
         for key in unsynced.keys() {
             self.metadata
-                .with_partition(broker, *key, Partition::sync_copy)?;
+                .with_partition(broker, *key, ReplicaLog::sync)?;
         }
         // Otherwise a power cut could leave a journal that ends before the checkpoint.
         self.journal.sync()?;
@@ -511,7 +511,7 @@ impl StateMachine {
             self.metadata.with_partition(&broker, *key, |log| {
                 if log.log_start_offset() < *start {
                     // These records were deleted while this broker was away.
-                    log.delete_here(*start)?;
+                    log.delete_records(*start)?;
                 }
                 Ok(())
             })?;
@@ -557,13 +557,13 @@ impl StateMachine {
             let id = broker.topic(&name)?.id();
             if !state.catalog.topics.contains_key(&id) {
                 self.metadata.remove(id);
-                broker.delete_copy(&name, id)?;
+                broker.apply_deletion(&name, id)?;
             }
         }
         for (id, row) in &state.catalog.topics {
             let (_, options) = parse_settings(&row.settings)?;
-            broker.create_copy(&row.name, *id, options)?;
-            broker.alter_copy(&row.name, options)?;
+            broker.apply_creation(&row.name, *id, options)?;
+            broker.apply_alteration(&row.name, options)?;
         }
         self.checkpoint
             .update(|checkpoint| checkpoint.is_installing = false)
@@ -681,7 +681,7 @@ impl StateMachine {
     }
 }
 
-fn other_end(log: &Partition, expected: u64) -> Error {
+fn other_end(log: &ReplicaLog, expected: u64) -> Error {
     diverged(format_args!(
         "{} ends at offset {}, and in the cluster at {expected}",
         log.id(),

@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::cluster::command::Outcome;
-use crate::partition::BatchSummary;
+use crate::cluster::replica_log::BatchSummary;
 use crate::record::BatchRef;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -1,7 +1,12 @@
 //! The replica of a partition is replaced while a program uses it.
 
-use crate::replication::{Command, Done, Replication};
+use crate::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets, SharedOptions};
+use crate::partition::{AtEnd, Condition, Partition, Route};
+use crate::receipt::Receipt;
+use crate::record::SealedBatch;
+use crate::replication::Done;
 use crate::support::TempDir;
+use crate::topic::{PartitionSource, WeakTopic};
 use crate::{Broker, Durability, ErrorKind, Record, Result, StartAt, Topic, TopicOptions};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -9,78 +14,90 @@ use std::task::{Wake, Waker};
 use std::thread;
 use std::time::Duration;
 
-/// Stands for the other brokers. It collects commands, and never applies them.
-#[derive(Default)]
+/// Stands for the other brokers. They collect batches, and never respond.
+#[derive(Clone, Default)]
 struct Others {
-    queued: Mutex<Vec<Command>>,
-    /// What another thread does the next time that a caller waits for the other brokers.
-    meanwhile: Mutex<Option<Action>>,
+    batches: Arc<Mutex<Vec<SealedBatch>>>,
+    /// What another thread does the next time that a caller waits for room.
+    meanwhile: Arc<Mutex<Option<Action>>>,
 }
 
 type Action = Box<dyn FnOnce() -> Result<()> + Send>;
 
-debug!(Others, |others| queued: others.queued);
+impl PartitionSource for Others {
+    fn open(&self, topic: &Topic, partition: u32) -> Result<Partition> {
+        topic.routed_partition(partition, |topic| Arc::new(ToOthers(self.clone(), topic)))
+    }
+}
 
-impl Others {
-    fn during_next_wait(&self, act: impl FnOnce() -> Result<()> + Send + 'static) {
-        *self.meanwhile.lock() = Some(Box::new(act));
+struct ToOthers(Others, WeakTopic);
+
+impl Route for ToOthers {
+    fn append(&self, batch: SealedBatch, _: Condition, _: Arc<dyn Done>) -> Result<()> {
+        self.0.batches.lock().push(batch);
+        Ok(())
     }
 
-    fn wait(&self) -> Result<()> {
-        let act = self.meanwhile.lock().take();
+    fn wait_for_room(&self, _: Duration) -> Result<()> {
+        let act = self.0.meanwhile.lock().take();
         act.map_or(Ok(()), |act| act())
     }
+
+    fn delete_records(&self, _: u64) -> Receipt<()> {
+        unreachable!("no test deletes records")
+    }
+
+    fn replica(&self) -> Result<Option<Arc<Log>>> {
+        self.1.upgrade()?.log(0).map(Some)
+    }
+
+    fn fetch(&self, _: u64, _: FetchLimits, _: AtEnd) -> Receipt<Fetched> {
+        unreachable!("the replica has all records")
+    }
+
+    fn offsets(&self, _: OffsetQuery) -> Receipt<Offsets> {
+        unreachable!("the route is not responsive")
+    }
+
+    fn is_responsive(&self) -> bool {
+        false
+    }
+
+    fn timeout(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
-impl Replication for Others {
-    fn submit(&self, command: Command, _: Arc<dyn Done>) -> Result<()> {
-        self.queued.lock().push(command);
-        Ok(())
-    }
-
-    fn wait_for_room(&self, _: u128, _: u32, _: Duration) -> Result<()> {
-        self.wait()
-    }
-
-    fn has_replica(&self, _: u128, _: u32) -> bool {
-        true
-    }
-
-    fn poll_replica(&self, _: u128, _: u32, _: &Waker) -> Result<bool> {
-        self.wait().map(|()| true)
-    }
-
-    fn close(&self) -> Result<()> {
-        Ok(())
-    }
-
-    fn leave(&self) {}
-}
-
-fn orders() -> Result<(Broker, Topic, Arc<Others>)> {
-    let (broker, others) = (
-        Broker::options().open_in_memory()?,
-        Arc::<Others>::default(),
-    );
+fn orders() -> Result<(Broker, Topic, Others)> {
+    let mut options = Broker::options();
+    options.shared = SharedOptions {
+        cleanup: crate::log::Cleanup::External,
+        ..SharedOptions::default()
+    };
+    let (broker, others) = (options.open_in_memory()?, Others::default());
     let orders = broker.create_topic("orders", TopicOptions::new())?;
-    broker.replicate(1, others.clone())?;
+    orders.set_source(Arc::new(others.clone()));
     Ok((broker, orders, others))
 }
 
 #[test]
-fn readers_get_the_replica_that_they_have_waited_for() -> Result<()> {
-    let (broker, orders, others) = orders()?;
-    let topic = orders.clone();
-    others.during_next_wait(move || topic.renew_copy(0, 7));
-    assert_eq!(orders.partition(0)?.log_end_offset(), 7);
-    others.during_next_wait(move || orders.renew_copy(0, 9));
-    let mut consumer = broker
-        .consumer()
-        .assign([("orders", 0)])
-        .start_at(StartAt::Latest)
-        .build()?;
-    consumer.poll(Duration::ZERO)?;
-    assert_eq!(consumer.position(("orders", 0))?, 9);
+fn handles_go_on_with_the_new_replica() -> Result<()> {
+    let (_broker, orders, _) = orders()?;
+    let log = orders.partition(0)?;
+    let mut reader = log.read(0);
+    assert!(reader.next().is_none());
+    orders.renew_log(0, 7)?;
+    Partition::local(orders.log(0)?)
+        .append([Record::new("42")])
+        .wait()?;
+    assert_eq!(log.log_start_offset()..log.log_end_offset(), 7..8);
+    assert_eq!(
+        reader.next().unwrap().unwrap_err().kind(),
+        ErrorKind::OutOfRange
+    );
+    assert!(reader.has_missed_any());
+    reader.seek(7);
+    assert_eq!(reader.next().unwrap()?.len(), 1);
     Ok(())
 }
 
@@ -89,14 +106,20 @@ fn a_flush_finds_a_record_that_has_waited() -> Result<()> {
     let (broker, orders, others) = orders()?;
     let producer = broker.producer().linger(Duration::from_secs(60)).build()?;
     let (topic, same_producer) = (orders.clone(), producer.clone());
-    others.during_next_wait(move || {
-        topic.renew_copy(0, 0)?;
+    *others.meanwhile.lock() = Some(Box::new(move || {
+        topic.renew_log(0, 0)?;
         same_producer.send(&topic, Record::new("faster")).map(drop)
-    });
+    }));
     producer.send(&orders, Record::new("slower"))?;
     drop(producer.flush());
-    let has_it = |command: &Command| matches!(command, Command::Append { batch, .. } if batch.windows(6).any(|bytes| bytes == b"slower"));
-    assert!(others.queued.lock().iter().any(has_it));
+    let has_it = |sealed: &SealedBatch| {
+        sealed
+            .batch()
+            .bytes
+            .windows(6)
+            .any(|bytes| bytes == b"slower")
+    };
+    assert!(others.batches.lock().iter().any(has_it));
     Ok(())
 }
 
@@ -105,7 +128,7 @@ fn a_consumer_seeks_in_the_new_replica() -> Result<()> {
     let (broker, orders, _) = orders()?;
     let mut consumer = broker.consumer().assign([("orders", 0)]).build()?;
     consumer.poll(Duration::ZERO)?;
-    orders.renew_copy(0, 7)?;
+    orders.renew_log(0, 7)?;
     consumer.seek(("orders", 0), StartAt::Latest)?;
     assert_eq!(consumer.position(("orders", 0))?, 7);
     Ok(())
@@ -116,7 +139,7 @@ fn the_lag_of_a_paused_partition_is_that_of_the_new_replica() -> Result<()> {
     let (broker, orders, _) = orders()?;
     let mut consumer = broker.consumer().assign([("orders", 0)]).build()?;
     consumer.pause(("orders", 0))?;
-    orders.renew_copy(0, 7)?;
+    orders.renew_log(0, 7)?;
     consumer.poll(Duration::ZERO)?;
     assert_eq!(consumer.lag(), [(("orders", 0).into(), 7)]);
     Ok(())
@@ -134,10 +157,7 @@ fn the_next_topic_with_the_same_name_keeps_its_records() -> Result<()> {
         .partition(0)?
         .append([Record::new("42")])
         .wait()?;
-    assert_eq!(
-        old.renew_copy(0, 0).unwrap_err().kind(),
-        ErrorKind::NotFound
-    );
+    assert_eq!(old.renew_log(0, 0).unwrap_err().kind(), ErrorKind::NotFound);
     broker.close()?;
     assert_eq!(
         Broker::open(&directory)?
@@ -167,7 +187,7 @@ fn a_waker_can_open_the_new_replica() -> Result<()> {
             .partition(0)?
             .poll_readable(0, Durability::Written, &waker)?
     );
-    thread::spawn(move || broker.topic("orders")?.renew_copy(0, 7));
+    thread::spawn(move || broker.topic("orders")?.renew_log(0, 7));
     assert_eq!(ends.recv_timeout(Duration::from_secs(10)), Ok(7));
     Ok(())
 }
@@ -189,32 +209,24 @@ fn a_replica_without_a_directory_is_replaced() -> Result<()> {
                 && error.to_string().contains("its directory is missing"),
             "{error}"
         );
-        orders.renew_copy(0, 7)?;
+        orders.renew_log(0, 7)?;
         assert_eq!(orders.partition(0)?.log_end_offset(), 7);
     }
     Ok(())
 }
 
 #[test]
-fn old_replicas_that_nobody_uses_are_freed() -> Result<()> {
-    let (broker, orders, others) = orders()?;
-    // Each replica has a reference to `others`.
-    let count_before = Arc::strong_count(&others);
-    let used = orders.partition(0)?;
-    for offset in 0..20 {
-        if offset >= 10 {
-            drop(
-                orders
-                    .partition(0)?
-                    .append([Record::new(&vec![7; 2 << 20])]),
-            );
-        }
-        orders.partition(0)?;
-        orders.renew_copy(0, offset)?;
-    }
-    // The one that is used, the first one with an error, and the last one.
-    assert_eq!(Arc::strong_count(&others) - count_before, 3);
-    drop(used);
+fn old_replicas_are_freed_and_their_errors_kept() -> Result<()> {
+    let (broker, orders, _) = orders()?;
+    let log = orders.partition(0)?;
+    drop(log.append([Record::new(&vec![7; 2 << 20])]));
+    let old = Arc::downgrade(&orders.log(0)?);
+    orders.renew_log(0, 0)?;
+    // The background thread may be at work on it.
+    assert!((0..1000).any(|_| {
+        thread::sleep(Duration::from_millis(10));
+        old.strong_count() == 0
+    }));
     assert_eq!(broker.close().unwrap_err().kind(), ErrorKind::TooLarge);
     Ok(())
 }

@@ -8,10 +8,12 @@ mod events;
 mod groups;
 mod levels;
 mod neighbours;
+mod reads;
 mod snapshots;
 
 use crate::broker::{Broker, BrokerOptions};
 use crate::clock::{Clock, Timestamp};
+use crate::cluster::backend::{Handle, NodeCell};
 use crate::cluster::codec::Wire;
 use crate::cluster::command::{Proposal, Sender};
 use crate::cluster::context::{JournalSizes, NodeOptions};
@@ -25,7 +27,7 @@ use crate::cluster::state::Session;
 use crate::cluster::tests::history::{Event, violations};
 use crate::cluster::transport::{Inbox, Lane, Transport};
 use crate::cluster::types::{BrokerInfo, LEVEL, Types};
-use crate::cluster::{Cluster, Handle, MemoryNetwork, NodeCell};
+use crate::cluster::{Cluster, MemoryNetwork};
 use crate::disk::{Fault, Operation, SimDisk};
 use crate::partition::Partition;
 use crate::record::{Batch, FRAME_LEN, Record, TimestampSource};
@@ -44,7 +46,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::task::Waker;
 use std::thread;
 use std::time::Duration;
 
@@ -122,11 +123,14 @@ impl Transport for NetTransport {
             {
                 return;
             }
-            if lane == Lane::Copies {
-                state.copies.insert(to.to_owned(), self.1.clone());
+            if lane == Lane::Fetch {
+                // Readers use this lane as well.
+                if header.kind == Kind::Request || CopiedRecords::from_bytes(body).is_ok() {
+                    state.copies.insert(to.to_owned(), self.1.clone());
+                }
                 state.longest_copy = state.longest_copy.max(frame.len());
             }
-            let mut delay = u64::from(lane == Lane::Copies) * state.copy_delay
+            let mut delay = u64::from(lane == Lane::Fetch) * state.copy_delay
                 + u64::from(is_yes) * state.yes_delay;
             if let Some(free_at) = state.slow.get_mut(&link).filter(|_| lane == Lane::Records) {
                 *free_at = Types::now().max(*free_at) + Duration::from_micros(frame.len() as u64);
@@ -256,13 +260,7 @@ async fn start(node_options: NodeOptions, disk: SimDisk, seed: u64) -> Result<Se
     let broker = options.open_in(disk.root())?;
     let cell = NodeCell::default();
     broker
-        .replicate(
-            number,
-            Arc::new(Handle {
-                node: cell.clone(),
-                thread: Mutex::new(None),
-            }),
-        )
+        .replicate(number, Handle::new(cell.clone(), Duration::ZERO))
         .unwrap();
     let node = Node::start(&broker, node_options, seed).await?;
     cell.set(Arc::downgrade(&node)).unwrap();
@@ -306,7 +304,7 @@ async fn client(
                         .broker
                         .topic(topic)
                         .ok()?
-                        .partition_here(partition)
+                        .open_partition(partition)
                         .ok()?,
                 ))
             })
@@ -388,8 +386,6 @@ async fn worker(number: u32, servers: Servers, worked: Worked, done: Arc<AtomicB
         };
         let records = match member.poll(Duration::ZERO) {
             Ok(records) => records,
-            // The records are still being copied.
-            Err(error) if error.kind() == ErrorKind::Unavailable => continue,
             Err(_) => {
                 // The broker was stopped.
                 consumer = None;
@@ -634,14 +630,14 @@ impl World {
     }
 
     /// Tries to move a replica. That is possible only if there are more brokers than replicas.
-    async fn move_any_copy(&self) {
+    async fn move_any_replica(&self) {
         let [shard, source, target] = [*data_shards().end(), self.count, self.count]
             .map(|last| 1 + below(last.into()) as u32);
         let _ = Types::timeout(
             Duration::from_secs(1),
             self.node(source)
                 .controller
-                .move_copy(shard, source, target),
+                .move_replica(shard, source, target),
         )
         .await;
     }
@@ -793,7 +789,7 @@ async fn run(seed: u64) -> Summary {
         if below(3) == 0 {
             world.renew_topic().await;
         }
-        world.move_any_copy().await;
+        world.move_any_replica().await;
         world.disturb().await;
     }
     world.net.0.lock().bad_percent = 0;
@@ -810,12 +806,6 @@ async fn run(seed: u64) -> Summary {
         worker.await.unwrap();
     }
     sleep(3000).await;
-    for shard in data_shards() {
-        // Each broker gets a replica of each shard.
-        servers.lock().values().for_each(|server| {
-            drop(server.node.replicas.poll_replica(shard, Waker::noop()));
-        });
-    }
     sleep(10_000).await;
     for _ in 0..60 {
         // A replica may have joined or left a moment ago.
@@ -830,7 +820,11 @@ async fn run(seed: u64) -> Summary {
         "a change of members has not ended"
     );
     let mut history = std::mem::take(&mut *history.lock());
-    let hash = read_all(&servers.lock(), &mut history);
+    compare_states(&servers.lock());
+    let brokers = (1..=count)
+        .map(|number| (number, world.broker(number)))
+        .collect();
+    let hash = read_all(brokers, &mut history).await;
     let found = violations(&history);
     assert!(found.is_empty(), "{found:?}");
     let stored = history.iter().filter_map(|event| match event {
@@ -864,51 +858,50 @@ async fn run(seed: u64) -> Summary {
     }
 }
 
+/// The states of the replicas of a shard.
+fn states(servers: &BTreeMap<u32, Server>, shard: u32) -> Vec<crate::cluster::state::State> {
+    let replicas = servers
+        .values()
+        .filter_map(|server| server.node.shards.get(shard));
+    replicas.map(|replica| replica.machine.state()).collect()
+}
+
 fn have_applied_the_same(servers: &BTreeMap<u32, Server>) -> bool {
-    let applied = |server: &Server, shard| {
-        server
-            .node
-            .shards
-            .get(shard)
-            .map(|shard| shard.machine.state().applied)
-    };
     (CATALOG..=*data_shards().end()).all(|shard| {
-        servers
-            .values()
-            .all(|server| applied(server, shard) == applied(&servers[&1], shard))
+        let states = states(servers, shard);
+        states
+            .iter()
+            .all(|state| state.applied == states[0].applied)
     })
 }
 
-/// Compares what the brokers have, adds it to the history, and returns a hash of it.
-fn read_all(servers: &BTreeMap<u32, Server>, history: &mut Vec<Event>) -> u64 {
+fn compare_states(servers: &BTreeMap<u32, Server>) {
+    servers.values().for_each(Server::assert_not_diverged);
+    for shard in CATALOG..=*data_shards().end() {
+        let states: BTreeSet<_> = states(servers, shard).iter().map(Wire::to_bytes).collect();
+        assert_eq!(states.len(), 1, "the states of shard {shard} differ");
+    }
+}
+
+/// Compares what the brokers read, adds it to the history, and returns a hash of it. A broker
+/// without a replica fetches.
+async fn read_all(brokers: BTreeMap<u32, Broker>, history: &mut Vec<Event>) -> u64 {
     let (mut hash, mut all) = (DefaultHasher::new(), BTreeMap::new());
-    for (number, server) in servers {
-        server.assert_not_diverged();
-        for shard in CATALOG..=*data_shards().end() {
-            let [state, first] = [server, &servers[&1]]
-                .map(|server| server.node.shards.get(shard).unwrap().machine.state());
-            assert_eq!(
-                state.to_bytes(),
-                first.to_bytes(),
-                "the states of shard {shard} on 1 and {number} differ"
-            );
-        }
-        let topics = server.broker.topics().unwrap();
+    for (number, broker) in &brokers {
+        let topics = broker.topics().unwrap();
         for (topic, partition) in topics
             .iter()
             .flat_map(|topic| (0..PARTITIONS).map(move |at| (topic, at)))
         {
-            let log = server
-                .broker
-                .topic(topic)
-                .unwrap()
-                .partition(partition)
-                .unwrap();
+            let log = broker.topic(topic).unwrap().partition(partition).unwrap();
             let mut records = Vec::new();
-            for found in log.read(log.log_start_offset()) {
+            let ends = log
+                .nearest_offsets(crate::log::OffsetQuery::Ends)
+                .await
+                .unwrap();
+            for found in reads::read_to(&mut log.read(ends.log_start), ends.log_end).await {
                 records.extend(
                     found
-                        .unwrap()
                         .iter()
                         .map(|record| (record.offset(), record.value().to_vec())),
                 );
@@ -1027,7 +1020,7 @@ impl World {
         let topic = self.servers.lock()[&1].broker.topic(topic).unwrap();
         for partition in 0..PARTITIONS {
             topic
-                .partition_here(partition)
+                .open_partition(partition)
                 .unwrap()
                 .append((0..count).map(|_| Record::new("42")))
                 .await
@@ -1099,7 +1092,7 @@ impl World {
         self.count = 4;
         self.start(4, SimDisk::new(self.starts)).await;
         sleep(2000).await;
-        self.node(1).controller.move_copy(1, 1, 3).await.unwrap();
+        self.node(1).controller.move_replica(1, 1, 3).await.unwrap();
         sleep(10_000).await;
         (3, 2)
     }
@@ -1322,7 +1315,7 @@ fn a_leader_that_cannot_reach_the_catalog_takes_records() {
             .await
             .unwrap();
         let news = world.servers.lock()[&3].broker.topic("news").unwrap();
-        news.partition_here(0)
+        news.open_partition(0)
             .unwrap()
             .append([Record::new("42")])
             .await
@@ -1341,7 +1334,7 @@ fn a_deleted_replica_takes_no_late_records() {
             world
                 .node(source)
                 .controller
-                .move_copy(2, source, target)
+                .move_replica(2, source, target)
                 .await
                 .unwrap();
             let back_at = Types::now() + Duration::from_secs(3);
@@ -1358,10 +1351,10 @@ fn a_deleted_replica_takes_no_late_records() {
                 .broker
                 .topic("orders")
                 .unwrap()
-                .partition_here(0)
+                .log(0)
                 .unwrap();
             assert_eq!(
-                (log.log_start_offset(), log.log_end_offset()),
+                (log.bounds.start(), log.bounds.end()),
                 (0, 0),
                 "with a delay of {copy_delay} ms"
             );
@@ -1379,7 +1372,7 @@ fn a_deleted_replica_does_not_join_again() {
         world
             .node(1)
             .controller
-            .move_copy(2, source, target)
+            .move_replica(2, source, target)
             .await
             .unwrap();
         sleep(1000).await;
@@ -1387,7 +1380,7 @@ fn a_deleted_replica_does_not_join_again() {
         world
             .node(1)
             .controller
-            .move_copy(2, target, source)
+            .move_replica(2, target, source)
             .await
             .unwrap();
         sleep(10_000).await;
@@ -1418,7 +1411,7 @@ fn a_deleted_replica_has_no_vote() {
             world
                 .node(source)
                 .controller
-                .move_copy(2, source, target)
+                .move_replica(2, source, target)
                 .await
                 .unwrap();
             // Broker 1 leads the catalog, so the source does not hear that the shard moves back.
@@ -1437,7 +1430,7 @@ fn a_deleted_replica_has_no_vote() {
             world
                 .node(1)
                 .controller
-                .move_copy(2, target, source)
+                .move_replica(2, target, source)
                 .await
                 .unwrap();
             // An old request to join arrives while the permission to leave is on its way.
@@ -1461,42 +1454,6 @@ fn a_deleted_replica_has_no_vote() {
             .await;
         });
     }
-}
-
-#[test]
-fn a_replica_stays_if_somebody_begins_to_read_while_it_leaves() {
-    Runtime::with_seed(1).block_on(async {
-        let mut world = World::with_orders().await;
-        let (source, target) = world.add_broker().await;
-        let copy = world.node(source).shards.get(2).unwrap();
-        world
-            .node(source)
-            .controller
-            .move_copy(2, source, target)
-            .await
-            .unwrap();
-        until("the copy is silent", || {
-            copy.is_silent.load(Ordering::Acquire)
-        })
-        .await;
-        assert!(
-            world
-                .node(source)
-                .replicas
-                .poll_replica(2, Waker::noop())
-                .unwrap()
-        );
-        let log = world.servers.lock()[&source]
-            .broker
-            .topic("orders")
-            .unwrap()
-            .partition_here(0)
-            .unwrap();
-        world.append_to_all("orders", 1).await;
-        sleep(600).await;
-        assert_eq!(log.log_end_offset(), 2);
-        assert_eq!(world.node(source).shards.get(2).unwrap().id, copy.id);
-    });
 }
 
 #[test]
@@ -1571,7 +1528,7 @@ fn a_leader_hands_over_before_it_leaves() {
         world
             .node(1)
             .controller
-            .move_copy(2, source, target)
+            .move_replica(2, source, target)
             .await
             .unwrap();
         until("the source has no vote", || {
@@ -1583,30 +1540,6 @@ fn a_leader_hands_over_before_it_leaves() {
         assert!(!copy.remove_learner(copy.id).await.unwrap());
         until("the copy is deleted", || {
             world.node(source).shards.get(2).is_none()
-        })
-        .await;
-    });
-}
-
-#[test]
-fn a_reader_hears_that_a_replica_cannot_be_created() {
-    Runtime::with_seed(1).block_on(async {
-        let mut world = World::with_orders().await;
-        let (_, target) = world.add_broker().await;
-        let broker = world.servers.lock()[&target].broker.clone();
-        // This file is in the way of the shard.
-        world.node(target).context.directory.create("2").unwrap();
-        let consumer = Mutex::new(broker.consumer().assign([("orders", 0)]).build().unwrap());
-        until("the poll fails", || {
-            consumer.lock().poll(Duration::ZERO).is_err()
-        })
-        .await;
-        world.node(target).context.directory.remove("2").unwrap();
-        until("the record is here", || {
-            consumer
-                .lock()
-                .poll(Duration::ZERO)
-                .is_ok_and(|records| records.len() == 1)
         })
         .await;
     });
@@ -1632,7 +1565,7 @@ fn a_deletion_that_has_failed_is_finished_later() {
         world
             .node(source)
             .controller
-            .move_copy(2, source, target)
+            .move_replica(2, source, target)
             .await
             .unwrap();
         until("the deletion fails", is_half_done).await;
@@ -1642,9 +1575,9 @@ fn a_deletion_that_has_failed_is_finished_later() {
             .broker
             .topic("orders")
             .unwrap()
-            .partition_here(0)
+            .log(0)
             .unwrap();
-        assert_eq!(log.log_end_offset(), 0);
+        assert_eq!(log.bounds.end(), 0);
     });
 }
 
@@ -1667,7 +1600,7 @@ fn a_broker_opens_without_the_directory_of_a_replica_that_it_was_deleting() {
         world
             .node(source)
             .controller
-            .move_copy(2, source, target)
+            .move_replica(2, source, target)
             .await
             .unwrap();
         until("the deletion fails", || is_half_done(&world)).await;
@@ -1681,15 +1614,17 @@ fn a_broker_opens_without_the_directory_of_a_replica_that_it_was_deleting() {
     });
 }
 
-/// Otherwise a table would begin again with the new replica, and lack keys without an error.
+/// A table that began again with the incomplete replica would lack keys without an error.
 #[test]
-fn a_replaced_replica_is_not_handed_out_before_it_has_caught_up() {
+fn a_handle_reads_all_records_while_its_replica_is_replaced() {
     Runtime::with_seed(1).block_on(async {
         let world = World::with_orders().await;
         let orders = world.broker(1).topic("orders").unwrap();
         let behind = world.broker(2).topic("orders").unwrap();
         sleep(300).await;
-        let old = behind.partition(0).unwrap();
+        let (old, handle) = (behind.log(0).unwrap(), behind.partition(0).unwrap());
+        let mut reader = handle.read(0);
+        assert_eq!(reader.next().unwrap().unwrap().len(), 1);
         world.cut_off(2);
         let (log, large) = (orders.partition(0).unwrap(), vec![7; 300_000]);
         for _ in 0..10 {
@@ -1706,9 +1641,21 @@ fn a_replaced_replica_is_not_handed_out_before_it_has_caught_up() {
         sleep(300).await;
         world.net.0.lock().copy_delay = 100;
         world.net.0.lock().cut.clear();
-        until("the replica is replaced", || old.is_closed()).await;
-        until("the new one is there", || behind.partition(0).is_ok()).await;
-        assert_eq!(behind.partition(0).unwrap().log_end_offset(), 11);
+        until("the replica is replaced", || old.health.is_closed()).await;
+        assert!(!handle.has_files());
+        reader.seek(3);
+        let found = reads::read_to(&mut reader, 11).await;
+        assert_eq!(found.iter().flatten().count(), 8);
+        until("the new one is there", || handle.has_files()).await;
+        assert_eq!(handle.known_offsets(), 3..11);
+        assert_eq!(
+            handle
+                .read(3)
+                .flatten()
+                .map(|records| records.len())
+                .sum::<usize>(),
+            8
+        );
     });
 }
 
@@ -1774,7 +1721,7 @@ fn a_replica_joins_again_if_it_has_not_heard_of_its_removal() {
         world
             .node(1)
             .controller
-            .move_copy(2, source, target)
+            .move_replica(2, source, target)
             .await
             .unwrap();
         sleep(3000).await;
@@ -1782,7 +1729,7 @@ fn a_replica_joins_again_if_it_has_not_heard_of_its_removal() {
         world
             .node(1)
             .controller
-            .move_copy(2, target, source)
+            .move_replica(2, target, source)
             .await
             .unwrap();
         world.net.0.lock().cut.clear();
@@ -1872,7 +1819,7 @@ fn a_broker_deletes_a_topic_that_a_crash_has_taken_from_its_state() {
         // As if it had applied the entry, and a power cut had taken that from its journal.
         world.servers.lock()[&3]
             .broker
-            .create_copy("news", 3, TopicOptions::new().partitions(PARTITIONS))
+            .apply_creation("news", 3, TopicOptions::new().partitions(PARTITIONS))
             .unwrap();
         world.restart(&[3], SimDisk::after_kill).await;
         world
@@ -1924,7 +1871,7 @@ fn all_shards_work_together_over_a_slow_link() {
                     .broker(sender)
                     .topic(topic)
                     .unwrap()
-                    .partition_here(partition)
+                    .open_partition(partition)
                     .unwrap();
                 Types::spawn(async move {
                     for _ in 0..10 {
@@ -1968,7 +1915,7 @@ fn closing_reports_records_that_have_failed_before() {
                 sleep(millis).await;
                 [0, 1, 0]
                     .into_iter()
-                    .for_each(|partition| orders.renew_copy(partition, 0).unwrap());
+                    .for_each(|partition| orders.renew_log(partition, 0).unwrap());
             }
             sleep(5000).await;
             assert_eq!(

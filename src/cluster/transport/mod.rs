@@ -13,13 +13,13 @@ use std::sync::Arc;
 /// Frames of one lane should not wait for those of another.
 ///
 #[doc = example!(network)]
-/// // A transport with a connection for each lane: a large copy cannot delay an election.
+/// // A transport with a connection for each lane: a large fetch cannot delay an election.
 /// let port = |lane| match lane {
 ///     Lane::Control => 7400,
 ///     Lane::Records => 7401,
-///     Lane::Copies => 7402,
+///     Lane::Fetch => 7402,
 /// };
-/// assert_ne!(port(Lane::Control), port(Lane::Copies));
+/// assert_ne!(port(Lane::Control), port(Lane::Fetch));
 #[doc = example!(end)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Lane {
@@ -29,8 +29,8 @@ pub enum Lane {
     Control,
     /// Frames with new records.
     Records,
-    /// Frames with many records, for a broker that has to catch up.
-    Copies,
+    /// Frames with stored records, for a reader or for a replica that has to catch up.
+    Fetch,
 }
 
 /// The longest frame, in bytes.

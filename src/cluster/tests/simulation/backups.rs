@@ -2,6 +2,7 @@
 
 use super::neighbours::assert_says;
 use super::*;
+use crate::cluster::replica_log::ReplicaLog;
 use crate::record::place;
 use crate::replication::shard_for;
 use crate::settings::Compaction;
@@ -74,7 +75,7 @@ impl World {
         .await;
     }
 
-    fn compact(&self, number: u32) {
+    pub(super) fn compact(&self, number: u32) {
         let servers = self.servers.lock();
         for _ in 0..10 {
             servers[&number].clock.advance(Duration::from_secs(60));
@@ -85,7 +86,7 @@ impl World {
     /// Partition 0 of `orders` on a broker.
     fn log(&self, number: u32) -> Partition {
         let orders = self.broker(number).topic("orders").unwrap();
-        orders.partition_here(0).unwrap()
+        orders.open_partition(0).unwrap()
     }
 
     /// Stops these brokers, starts them from backups, and waits until they work.
@@ -105,7 +106,8 @@ impl World {
     async fn assert_stops(&self, number: u32, text: &str) {
         let (broker, log) = (self.broker(number), self.log(number));
         until("the partition stops", || {
-            log.read(0).any(|read| read.is_err())
+            log.read(0)
+                .any(|read| read.is_err_and(|error| error.kind() == ErrorKind::Diverged))
         })
         .await;
         sleep(500).await;
@@ -394,7 +396,7 @@ fn compacted_batches_are_not_taken_for_other_ones() -> Result<()> {
     let options = TopicOptions::new()
         .segment_bytes_max(4 << 10)
         .compaction(Compaction::ByKey(Duration::MAX));
-    let log = broker.create_topic("prices", options)?.partition(0)?;
+    let log = ReplicaLog(broker.create_topic("prices", options)?.log(0)?);
     // Each second batch keeps one of its records, and the others keep none.
     let append = |number: u64, leader_epoch| {
         let (mut batch, own_key) = (Batch::new(), (number / 2).to_string());
@@ -403,7 +405,7 @@ fn compacted_batches_are_not_taken_for_other_ones() -> Result<()> {
         batch.finish(Timestamp::from_millis(0), TimestampSource::Producer)?;
         let framed = batch.framed(0);
         place(framed, 2 * number, leader_epoch);
-        log.append_copy(framed, None)
+        log.append(framed, None)
     };
     (0..30).try_for_each(|number| append(number, 1))?;
     for _ in 0..20 {

@@ -104,11 +104,14 @@ fn a_neighbour_is_reported_once_on_both_sides() {
 fn a_stopped_replica_and_a_failing_task_are_reported_once() {
     Log::during(async |log| {
         let mut world = World::with_orders().await;
-        let (_, target) = world.add_broker().await;
+        let (source, target) = world.add_broker().await;
         // This file is in the way of the shard.
         let node = world.node(target);
         node.context.directory.create("2").unwrap();
-        node.replicas.poll_replica(2, Waker::noop()).unwrap();
+        node.controller
+            .move_replica(2, source, target)
+            .await
+            .unwrap();
         sleep(20_000).await;
         node.context.directory.remove("2").unwrap();
         sleep(1000).await;

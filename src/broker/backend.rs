@@ -1,0 +1,141 @@
+//! Where the topics of a broker are decided: in its own directory, or by a cluster.
+
+use super::Broker;
+use crate::Result;
+use crate::partition::Partition;
+use crate::replication::shard_of;
+use crate::settings::TopicOptions;
+use crate::topic::{PartitionSource, Topic};
+use std::collections::BTreeMap;
+
+/// Finds and changes topics, and opens their partitions.
+///
+/// The broker has checked names, options and safeguards before. Nothing here needs a directory,
+/// except the provided methods, which read that of the broker.
+pub(crate) trait Backend: PartitionSource {
+    /// The names of all topics, in sorted order.
+    fn topic_names(&self, broker: &Broker) -> Result<Vec<String>> {
+        broker.stored_topic_names()
+    }
+
+    /// # Errors
+    /// `NotFound` if there is no topic of this name.
+    fn topic(&self, broker: &Broker, name: &str) -> Result<Topic> {
+        broker.stored_topic(name)
+    }
+
+    fn create_topic(
+        &self,
+        broker: &Broker,
+        name: &str,
+        id: u128,
+        options: TopicOptions,
+    ) -> Result<Topic>;
+
+    fn alter_topic(&self, broker: &Broker, topic: &Topic, change: Alteration<'_>) -> Result<()>;
+
+    fn delete_topic(&self, broker: &Broker, name: &str) -> Result<()>;
+
+    /// The leaders as they were a moment ago. This does not wait for the network.
+    fn leaders(&self) -> Result<Leaders>;
+
+    /// Waits briefly for the changes that were sent, and disconnects.
+    ///
+    /// # Errors
+    /// `OutcomeUnknown` if appends or commits have not been applied by then.
+    fn close(&self) -> Result<()>;
+
+    /// Disconnects without waiting.
+    fn leave(&self);
+}
+
+/// Computes the new options of a topic from its present ones.
+pub(crate) type Alteration<'a> = Box<dyn FnOnce(TopicOptions) -> Result<TopicOptions> + 'a>;
+
+/// The brokers, and which of them leads each partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Leaders {
+    /// `None`: the broker works alone.
+    pub(crate) cluster_id: Option<u128>,
+    /// The number of this broker.
+    pub(crate) this_broker: u32,
+    /// The numbers of all brokers, in sorted order.
+    pub(crate) brokers: Vec<u32>,
+    /// The broker that leads the catalog, if one is known.
+    pub(crate) controller: Option<u32>,
+    /// By the number of the shard.
+    pub(crate) shards: BTreeMap<u32, Leadership>,
+}
+
+/// The leader and the replicas of some partitions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Leadership {
+    /// `None` during an election. A leader that has lost its majority does not count.
+    pub(crate) leader: Option<u32>,
+    /// Counts the leaders of the shard. Each batch has the epoch in which it was stored.
+    pub(crate) epoch: u32,
+    /// The numbers of the brokers on which the replicas are placed.
+    pub(crate) replicas: Vec<u32>,
+}
+
+impl Leaders {
+    /// The number of a broker that works alone.
+    const ALONE: u32 = 1;
+
+    #[allow(dead_code, reason = "only servers use it")]
+    pub(crate) fn of(&self, topic_id: u128, partition: u32) -> Leadership {
+        if self.cluster_id.is_none() {
+            return Leadership {
+                leader: Some(Self::ALONE),
+                epoch: 0,
+                replicas: vec![Self::ALONE],
+            };
+        }
+        let shard = self.shards.get(&shard_of(topic_id, partition));
+        shard.cloned().unwrap_or_default()
+    }
+}
+
+/// The backend of a broker that works alone. Each change is made at once, in its directory.
+pub(super) struct Local;
+
+impl PartitionSource for Local {
+    fn open(&self, topic: &Topic, partition: u32) -> Result<Partition> {
+        topic.log(partition).map(Partition::local)
+    }
+}
+
+impl Backend for Local {
+    fn create_topic(
+        &self,
+        broker: &Broker,
+        name: &str,
+        id: u128,
+        options: TopicOptions,
+    ) -> Result<Topic> {
+        broker.create_locally(name, id, options)
+    }
+
+    fn alter_topic(&self, broker: &Broker, topic: &Topic, change: Alteration<'_>) -> Result<()> {
+        broker.alter_locally(topic, change)
+    }
+
+    fn delete_topic(&self, broker: &Broker, name: &str) -> Result<()> {
+        broker.delete_locally(name)
+    }
+
+    fn leaders(&self) -> Result<Leaders> {
+        Ok(Leaders {
+            this_broker: Leaders::ALONE,
+            brokers: vec![Leaders::ALONE],
+            controller: Some(Leaders::ALONE),
+            ..Leaders::default()
+        })
+    }
+
+    fn close(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn leave(&self) {}
+}

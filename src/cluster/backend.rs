@@ -1,0 +1,262 @@
+//! The cluster as a broker sees it: the [`Backend`] of its topics, and the [`Route`] of each
+//! partition.
+
+use crate::Result;
+use crate::broker::{Alteration, Backend, Broker, Leaders};
+use crate::cluster::message::{Query, ReadRequest, ReadResponse};
+use crate::cluster::node::Node;
+use crate::cluster::replicas::poisoned;
+use crate::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets};
+use crate::partition::{AtEnd, Condition, Partition, Route};
+use crate::receipt::Receipt;
+use crate::record::SealedBatch;
+use crate::replication::{Command, Done, Replication, Waiting, shard_for, shard_of};
+use crate::settings::TopicOptions;
+use crate::topic::{PartitionSource, Topic, WeakTopic};
+use parking_lot::Mutex;
+use std::sync::{Arc, OnceLock, Weak};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+/// How long [`Broker::close`] waits for commands that are not applied yet.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The node, as long as its thread runs.
+pub(crate) type NodeCell = Arc<OnceLock<Weak<Node>>>;
+
+pub(crate) fn node(cell: &NodeCell) -> Result<Arc<Node>> {
+    let closed = || error!(Closed, "the broker of this cluster is not open");
+    cell.get().and_then(Weak::upgrade).ok_or_else(closed)
+}
+
+/// Connects a broker with its node.
+pub(crate) struct Handle {
+    node: NodeCell,
+    /// How long a call may block for a response. It has to be zero if the caller's thread also runs
+    /// the node.
+    timeout: Duration,
+    pub(crate) thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl Handle {
+    pub(crate) fn new(node: NodeCell, timeout: Duration) -> Arc<Self> {
+        let thread = Mutex::default();
+        Arc::new(Self {
+            node,
+            timeout,
+            thread,
+        })
+    }
+
+    /// Submits a command, and blocks until this broker has applied it.
+    fn apply(&self, command: Command) -> Result<()> {
+        receipt_of(|done| self.submit(command, done)).wait()
+    }
+}
+
+impl Replication for Handle {
+    fn submit(&self, command: Command, done: Arc<dyn Done>) -> Result<()> {
+        submit(&*node(&self.node)?, command, done)
+    }
+}
+
+fn submit(node: &Node, command: Command, done: Arc<dyn Done>) -> Result<()> {
+    let proposals = node.context.proposals(shard_for(&command));
+    proposals.submit(command, done)
+}
+
+/// The receipt for the command that `submit` sends.
+fn receipt_of(submit: impl FnOnce(Arc<dyn Done>) -> Result<()>) -> Receipt<()> {
+    let waiting = Arc::<Waiting>::default();
+    match submit(waiting.clone()) {
+        Ok(()) => Receipt::pending(waiting, 0),
+        Err(error) => Receipt::done(Err(error)),
+    }
+}
+
+impl PartitionSource for Handle {
+    fn open(&self, topic: &Topic, partition: u32) -> Result<Partition> {
+        let route = |weak| ShardRoute {
+            node: self.node.clone(),
+            timeout: self.timeout,
+            topic: weak,
+            topic_id: topic.id(),
+            partition,
+            shard: shard_of(topic.id(), partition),
+        };
+        topic.routed_partition(partition, |weak| Arc::new(route(weak)))
+    }
+}
+
+impl Backend for Handle {
+    fn create_topic(
+        &self,
+        broker: &Broker,
+        name: &str,
+        id: u128,
+        options: TopicOptions,
+    ) -> Result<Topic> {
+        // Once the brokers have agreed on a topic, each of them stops if it cannot create it.
+        broker.ensure_no_foreign_file(name)?;
+        self.apply(Command::CreateTopic {
+            name: name.into(),
+            settings: options.to_text(id),
+        })?;
+        broker.topic(name)
+    }
+
+    fn alter_topic(&self, _: &Broker, topic: &Topic, change: Alteration<'_>) -> Result<()> {
+        let (seen, id) = (topic.options(), topic.id());
+        self.apply(Command::AlterTopic {
+            name: topic.name().into(),
+            seen: seen.to_text(id),
+            settings: change(seen)?.to_text(id),
+        })
+    }
+
+    fn delete_topic(&self, broker: &Broker, name: &str) -> Result<()> {
+        // The catalog knows the id also if this broker's settings file is damaged.
+        let topic_id = match node(&self.node)?.context.metadata.id(name) {
+            Some(id) => id,
+            None => broker.topic(name)?.id(),
+        };
+        self.apply(Command::DeleteTopic {
+            name: name.into(),
+            topic_id,
+        })
+    }
+
+    fn leaders(&self) -> Result<Leaders> {
+        Ok(node(&self.node)?.router.leaders())
+    }
+
+    fn close(&self) -> Result<()> {
+        let result = node(&self.node).map_or(Ok(()), |node| wait_until_applied(&node));
+        self.leave();
+        if let Some(thread) = self.thread.lock().take() {
+            // A panic of the thread was reported by the panic hook.
+            let _ = thread.join();
+        }
+        result
+    }
+
+    fn leave(&self) {
+        if let Ok(node) = node(&self.node) {
+            node.context.stop();
+        }
+    }
+}
+
+/// Waits briefly for all submitted commands.
+fn wait_until_applied(node: &Node) -> Result<()> {
+    let end = Instant::now() + CLOSE_TIMEOUT;
+    // Count the failures first, because one queue may fail while this waits for another.
+    let queues = node.context.proposal_queues().iter();
+    let queues: Vec<_> = queues.map(|queue| (queue, queue.failures())).collect();
+    let mut is_applied = true;
+    for (queue, failures) in queues {
+        is_applied &=
+            queue.wait_until_empty(failures, end.saturating_duration_since(Instant::now()));
+    }
+    if !is_applied {
+        bail!(
+            OutcomeUnknown,
+            "the other brokers have not taken all records and commits within {CLOSE_TIMEOUT:?}"
+        );
+    }
+    Ok(())
+}
+
+/// The way from one partition to the leader of its shard.
+struct ShardRoute {
+    node: NodeCell,
+    timeout: Duration,
+    topic: WeakTopic,
+    topic_id: u128,
+    partition: u32,
+    shard: u32,
+}
+
+impl ShardRoute {
+    fn submit(&self, command: Command, done: Arc<dyn Done>) -> Result<()> {
+        let node = node(&self.node)?;
+        if node.context.metadata.name(self.topic_id).is_none() {
+            bail!(NotFound, "the topic was deleted");
+        }
+        submit(&node, command, done)
+    }
+
+    fn read<T: Clone + for<'a> From<&'a ReadResponse>>(&self, query: Query) -> Receipt<T> {
+        let request = ReadRequest {
+            topic_id: self.topic_id,
+            partition: self.partition,
+            query,
+        };
+        match node(&self.node) {
+            Ok(node) => node.reads.begin(request),
+            Err(error) => Receipt::done(Err(error)),
+        }
+    }
+}
+
+impl Route for ShardRoute {
+    fn append(&self, batch: SealedBatch, condition: Condition, done: Arc<dyn Done>) -> Result<()> {
+        let command = Command::Append {
+            topic_id: self.topic_id,
+            partition: self.partition,
+            expected_end: condition.expected_end(),
+            batch: batch.into_bytes(),
+        };
+        self.submit(command, done)
+    }
+
+    fn wait_for_room(&self, timeout: Duration) -> Result<()> {
+        let node = node(&self.node)?;
+        node.context.proposals(self.shard).wait_for_room(timeout)
+    }
+
+    fn delete_records(&self, before: u64) -> Receipt<()> {
+        let command = Command::DeleteRecords {
+            topic_id: self.topic_id,
+            partition: self.partition,
+            before,
+        };
+        receipt_of(|done| self.submit(command, done))
+    }
+
+    fn replica(&self) -> Result<Option<Arc<Log>>> {
+        let shards = &node(&self.node)?.shards;
+        if !shards.has_replica(self.shard) || shards.has_diverged(self.shard) {
+            let failure = shards.failure(self.shard);
+            return failure.map_or(Ok(None), |error| Err(poisoned(&error)));
+        }
+        let log = self.topic.upgrade()?.log(self.partition);
+        // A replica stops being ready before its logs are replaced. So if it is ready afterwards,
+        // this is no empty log that has just taken the place of the old one.
+        if shards.has_replica(self.shard) {
+            log.map(Some)
+        } else {
+            Ok(None)
+        }
+    }
+
+    fn fetch(&self, from: u64, limits: FetchLimits, at_end: AtEnd) -> Receipt<Fetched> {
+        self.read(Query::Fetch {
+            from,
+            limits,
+            at_end,
+        })
+    }
+
+    fn offsets(&self, query: OffsetQuery) -> Receipt<Offsets> {
+        self.read(Query::Offsets(query))
+    }
+
+    fn is_responsive(&self) -> bool {
+        node(&self.node).is_ok_and(|node| node.reads.is_responsive(self.shard))
+    }
+
+    fn timeout(&self) -> Duration {
+        self.timeout
+    }
+}

@@ -1,0 +1,279 @@
+//! Reads at the leader of a shard, for brokers whose replica is missing or behind.
+//!
+//! A replica has only committed records, so the leader serves what it has at once. But a new leader
+//! may not have applied all entries yet, and an old one may not know that it was deposed. So before
+//! it says where a log ends, the leader passes Raft's read barrier.
+
+use crate::cluster::codec::Mirrored;
+use crate::cluster::context::{Context, RETRY_PAUSE};
+use crate::cluster::message::{Query, ReadRequest, ReadResponse, Request};
+use crate::cluster::proposals::PROPOSAL_TIMEOUT;
+use crate::cluster::router::Router;
+use crate::cluster::rpc::{REQUEST_TIMEOUT, timeout_for};
+use crate::cluster::shard::Shard;
+use crate::cluster::shards::Shards;
+use crate::cluster::transport::Lane;
+use crate::cluster::types::{Types, on_disk};
+use crate::log::{FetchLimits, Log, LogReader, Offsets};
+use crate::partition::{AtEnd, REFRESH_TIMEOUT, REPLICA_LEVEL};
+use crate::receipt::{Pending, Receipt};
+use crate::replication::shard_of;
+use crate::wait::Watermark;
+use crate::{Error, ErrorKind, Result};
+use openraft::async_runtime::Select2;
+use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::{Arc, OnceLock};
+use std::task::Waker;
+use std::time::Duration;
+
+/// The most bytes in the response to a fetch, unless a single batch is larger.
+const FETCH_BYTES_MAX: usize = 1 << 20;
+/// A fetch at the end of a log waits for this many heartbeats. If the leader dies meanwhile, the
+/// reader notices only afterwards.
+const WAIT_HEARTBEATS: u32 = 10;
+
+/// Sends the reads of this broker to the leaders, and answers those that reach it as a leader.
+pub(crate) struct Reads {
+    context: Arc<Context>,
+    shards: Arc<Shards>,
+    router: Arc<Router>,
+    /// The reads that other threads have begun. `None`: the node has stopped.
+    queue: Mutex<Option<VecDeque<Read>>>,
+    /// Counts the queued reads.
+    arrived: Watermark,
+    /// The shards for which a query has had no response for some time. That query goes on until
+    /// it succeeds or times out, also if its caller has given up, and then removes the entry.
+    stalled: Mutex<BTreeSet<u32>>,
+}
+
+/// A read that has no result yet. If it is dropped so, its caller gets `Closed`.
+struct Read {
+    request: ReadRequest,
+    response: Arc<Response>,
+}
+
+#[derive(Default)]
+struct Response {
+    result: OnceLock<Result<ReadResponse>>,
+    /// 1 when there is a result.
+    has_result: Watermark,
+}
+
+impl Drop for Read {
+    fn drop(&mut self) {
+        let left = || Err(error!(Closed, "the broker has left its cluster"));
+        self.response.result.get_or_init(left);
+        self.response.has_result.increment();
+    }
+}
+
+impl<T: for<'a> From<&'a ReadResponse>> Pending<T> for Response {
+    fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<T>> {
+        self.has_result.wait(1, waker);
+        let result = self.result.get().map(Result::as_ref).transpose();
+        Ok(result.map_err(Error::clone)?.map(T::from))
+    }
+}
+
+/// The side of the reader.
+impl Reads {
+    pub(crate) fn new(context: Arc<Context>, shards: Arc<Shards>, router: Arc<Router>) -> Self {
+        Self {
+            context,
+            shards,
+            router,
+            queue: Mutex::new(Some(VecDeque::new())),
+            arrived: Watermark::default(),
+            stalled: Mutex::default(),
+        }
+    }
+
+    /// Begins a read. Any thread may call this.
+    pub(crate) fn begin<T>(&self, request: ReadRequest) -> Receipt<T>
+    where
+        T: Clone + for<'a> From<&'a ReadResponse>,
+    {
+        let response = Arc::<Response>::default();
+        let receipt = Receipt::pending(response.clone(), 0);
+        let read = Read { request, response };
+        if let Some(queue) = &mut *self.queue.lock() {
+            queue.push_back(read);
+        }
+        self.arrived.increment();
+        receipt
+    }
+
+    /// Whether queries for a shard get responses.
+    pub(crate) fn is_responsive(&self, shard: u32) -> bool {
+        !self.stalled.lock().contains(&shard)
+    }
+
+    /// Fails the queued reads and all later ones.
+    pub(crate) fn close(&self) {
+        let queued = self.queue.lock().take();
+        // Without the lock, because this calls wakers.
+        drop(queued);
+    }
+
+    /// Starts a task for each queued read.
+    pub(crate) async fn send_all(self: Arc<Self>) {
+        loop {
+            let next = || self.queue.lock().as_mut()?.pop_front();
+            let (read, reads) = (self.arrived.wait_for(next).await, self.clone());
+            self.context.spawn(async move {
+                let result = reads.send(&read).await;
+                read.response.result.get_or_init(|| result);
+            });
+        }
+    }
+
+    /// Repeats a read until it has a response, times out, or is not wanted any more.
+    async fn send(&self, read: &Read) -> Result<ReadResponse> {
+        let request = read.request;
+        let shard = shard_of(request.topic_id, request.partition);
+        let (start, mut failure_count, mut has_marked) = (Types::now(), 0, false);
+        let result = loop {
+            // The catalog notes a new topic only a moment after the topic can be opened.
+            if failure_count > 0 && self.context.metadata.name(request.topic_id).is_none() {
+                break Err(error!(Closed, "the partition was closed or deleted"));
+            }
+            let waited = Types::now() - start;
+            // The caller has not given up yet, so that its next call need not wait again.
+            if matches!(request.query, Query::Offsets(_)) && waited >= REFRESH_TIMEOUT * 3 / 4 {
+                has_marked |= self.stalled.lock().insert(shard);
+            }
+            let is_wanted = has_marked || Arc::strong_count(&read.response) > 1;
+            if !is_wanted || waited >= PROPOSAL_TIMEOUT + self.wait_max() {
+                let message = format!("no leader of shard {shard} has responded for {waited:?}");
+                break Err(Error::new(ErrorKind::Unavailable, message));
+            }
+            if let Some(result) = self.send_once(shard, request, failure_count).await {
+                break result;
+            }
+            failure_count += 1;
+            Types::sleep(RETRY_PAUSE).await;
+        };
+        if has_marked {
+            self.stalled.lock().remove(&shard);
+        }
+        result
+    }
+
+    /// `None`: the read has to be repeated.
+    async fn send_once(
+        &self,
+        shard: u32,
+        request: ReadRequest,
+        failure_count: u32,
+    ) -> Option<Result<ReadResponse>> {
+        let local = self.shards.get(shard);
+        if local.is_some_and(|shard| shard.raft.is_leader()) {
+            return self.answer(request).await;
+        }
+        let timeout = match request.query {
+            Query::Offsets(_) => 2 * REQUEST_TIMEOUT,
+            // A single batch can be much larger than the limit, so the timeout has to grow.
+            Query::Fetch { .. } => {
+                self.wait_max() + timeout_for(FETCH_BYTES_MAX << failure_count.min(6))
+            }
+        };
+        let leader = self.router.leader_of(shard).await?;
+        let request = Request::Read(request);
+        let response = self
+            .context
+            .rpc
+            .call(&leader, Lane::Control, &request, timeout);
+        let response = if failure_count == 0 {
+            response.await.ok()
+        } else {
+            // Do not wait for a dead leader as long as for a large batch.
+            let next_leader = self.router.wait_for_next_leader(shard, &leader);
+            match Types::select2(response, next_leader).await {
+                Select2::First(response) => response.ok(),
+                Select2::Second(()) => None,
+            }
+        };
+        let result = response.and_then(|Mirrored(result)| result);
+        if result.is_none() {
+            self.router.forget_leader(shard);
+        }
+        result
+    }
+
+    fn wait_max(&self) -> Duration {
+        WAIT_HEARTBEATS * self.context.options.heartbeat
+    }
+}
+
+/// The side of the leader.
+impl Reads {
+    /// Answers a read. `None`: this broker does not lead, or cannot answer yet.
+    pub(crate) async fn answer(&self, request: ReadRequest) -> Option<Result<ReadResponse>> {
+        let number = shard_of(request.topic_id, request.partition);
+        let shard = self.shards.get(number)?;
+        let is_usable = self.shards.has_replica(number) && self.shards.failure(number).is_none();
+        if !is_usable || !shard.raft.is_leader() {
+            return None;
+        }
+        match self.read(&shard, request).await {
+            // The catalog of this broker may be behind, or the replica may be about to stop.
+            Err(error) if !error.is_permanent() && error.kind() != ErrorKind::Io => None,
+            result => result.transpose(),
+        }
+    }
+
+    async fn read(&self, shard: &Shard, request: ReadRequest) -> Result<Option<ReadResponse>> {
+        let (metadata, broker) = (self.context.metadata.clone(), self.context.broker.clone());
+        let key = (request.topic_id, request.partition);
+        let open =
+            move || metadata.with_partition(&broker.upgrade()?, key, |log| Ok(log.0.clone()));
+        let Some(log) = on_disk(open).await? else {
+            return Ok(None);
+        };
+        let needs_barrier = match request.query {
+            Query::Fetch { from, at_end, .. }
+                if at_end == AtEnd::Wait && from == log.bounds.end() =>
+            {
+                let readable = LogReader::new(&log, from).level(REPLICA_LEVEL).readable();
+                if let Ok(woken) = Types::timeout(self.wait_max(), readable).await {
+                    woken?;
+                }
+                // An idle reader learns no end that it did not know, and only has to find out
+                // whether it waits at the right broker.
+                from == log.bounds.end() && !shard.has_majority()
+            }
+            Query::Fetch { from, .. } => from >= log.bounds.end(),
+            Query::Offsets(_) => true,
+        };
+        if needs_barrier && !shard.pass_read_barrier().await {
+            return Ok(None);
+        }
+        on_disk(move || read_log(&log, request.query))
+            .await
+            .map(Some)
+    }
+}
+
+fn read_log(log: &Arc<Log>, query: Query) -> Result<ReadResponse> {
+    let (offsets, batches) = match query {
+        Query::Offsets(query) => (log.offsets(query, REPLICA_LEVEL)?, Arc::default()),
+        Query::Fetch { from, limits, .. } => {
+            let limits = FetchLimits {
+                bytes_max: limits.bytes_max.min(FETCH_BYTES_MAX),
+                level: REPLICA_LEVEL,
+                ..limits
+            };
+            let fetched = log.fetch(from, limits)?;
+            let offsets = Offsets {
+                log_start: fetched.log_start,
+                log_end: fetched.log_end,
+                found: None,
+            };
+            (offsets, fetched.batches)
+        }
+    };
+    let batches = Arc::unwrap_or_clone(batches);
+    Ok(ReadResponse { offsets, batches })
+}

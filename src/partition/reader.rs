@@ -1,0 +1,467 @@
+//! The public reader of a partition.
+
+use super::routed::{AtEnd, REPLICA_LEVEL, Routed};
+use crate::error::unless;
+use crate::log::reader::{Changes, has_failed};
+use crate::log::{FetchLimits, Fetched, Log, LogReader, OffsetQuery, Offsets, Revision};
+use crate::receipt::{Durability, Pending, Receipt};
+use crate::record::{BATCH_HEADER_LEN, BatchRef, Records, RecordsBuilder};
+use crate::{ErrorKind, Result};
+use std::sync::Arc;
+use std::task::Waker;
+
+/// The bytes that a reader fetches at a time, unless a single batch is larger.
+const FETCH_BYTES: usize = 256 << 10;
+/// A reader decodes no further fetched batch when it has this many bytes of records. Only
+/// compressed batches can reach it.
+const DECODED_BYTES_MAX: usize = 8 << 20;
+
+/// Reads the records of a partition in order, some batches at a time.
+///
+/// The iterator ends at the end of the log. When it is called again later, it goes on with what was
+/// appended meanwhile. After an error it returns nothing more until [`Reader::seek`] is called.
+///
+/// At the level [`Durable`](Durability::Durable), records that are not on the disk yet are synced
+/// before they are returned.
+///
+/// In a cluster, a reader uses the replica on this broker, and ends where that ends, but not before
+/// an offset that the partition has reported. Records that are not here are fetched from the leader.
+///
+/// ```
+/// # use annals::{Partition, Record};
+/// # let directory = std::env::temp_dir().join(format!("annals-reader-{}", std::process::id()));
+/// # let log = Partition::open(&directory)?;
+/// log.append([Record::new("a"), Record::new("b"), Record::new("c")]).wait()?;
+/// let mut reader = log.read(1).until(2);
+/// let records = reader.next().expect("there is a record at offset 1")?;
+/// assert_eq!(records.iter().map(|record| record.value()).collect::<Vec<_>>(), [b"b"]);
+/// assert!(reader.next().is_none());
+/// assert_eq!(reader.next_offset(), 2);
+/// # std::fs::remove_dir_all(&directory)?;
+/// # Ok::<(), annals::Error>(())
+/// ```
+pub struct Reader(Source);
+
+enum Source {
+    Log(LogReader),
+    Routed(Box<RoutedReader>),
+}
+
+impl Reader {
+    pub(super) fn of_log(log: &Arc<Log>, from: u64) -> Self {
+        Self(Source::Log(LogReader::new(log, from)))
+    }
+
+    pub(super) fn routed(partition: &Arc<Routed>, from: u64) -> Self {
+        Self(Source::Routed(Box::new(RoutedReader {
+            partition: partition.clone(),
+            position: from,
+            until: u64::MAX,
+            local: None,
+            fetch: None,
+            replaced_to: 0,
+            has_failed: false,
+        })))
+    }
+
+    /// Ends before the record with the offset `until`.
+    ///
+    /// The default is the end of the log.
+    ///
+    #[doc = example!(abc)]
+    /// let records = log.read(0).until(2).collect::<Result<Vec<_>>>()?;
+    /// assert!(records.iter().flatten().map(|record| record.value()).eq([b"a", b"b"]));
+    #[doc = example!(end)]
+    #[must_use]
+    pub fn until(self, until: u64) -> Self {
+        Self(match self.0 {
+            Source::Log(reader) => Source::Log(reader.until(until)),
+            Source::Routed(mut reader) => {
+                reader.until = until;
+                Source::Routed(reader)
+            }
+        })
+    }
+
+    /// The level that a record needs before this reader returns it.
+    ///
+    /// The default is the `read_level` of the options.
+    ///
+    #[doc = example!(log)]
+    /// log.append_with(Durability::Written, [Record::new("42")]).wait()?;
+    /// assert_eq!(log.read(0).level(Durability::Written).next().unwrap()?.len(), 1);
+    /// assert_eq!(log.durable_offset(), 0); // reading has not caused a sync
+    #[doc = example!(end)]
+    #[must_use]
+    pub fn level(self, level: Durability) -> Self {
+        Self(match self.0 {
+            Source::Log(reader) => Source::Log(reader.level(level)),
+            // A cluster shows only durable records.
+            routed => routed,
+        })
+    }
+
+    /// The offset that the reader reads next.
+    ///
+    #[doc = example!(abc)]
+    /// let mut reader = log.read(0);
+    /// while reader.next().transpose()?.is_some() {}
+    /// assert_eq!(reader.next_offset(), 3);
+    #[doc = example!(end)]
+    #[doc(alias = "position")]
+    pub fn next_offset(&self) -> u64 {
+        match &self.0 {
+            Source::Log(reader) => reader.next_offset(),
+            Source::Routed(reader) => reader.position,
+        }
+    }
+
+    /// Moves the reader to the offset `position`.
+    ///
+    /// After an error, this makes the reader usable again.
+    ///
+    #[doc = example!(abc)]
+    /// let mut reader = log.read(99);
+    /// assert_eq!(reader.next().unwrap().unwrap_err().kind(), ErrorKind::OutOfRange);
+    /// reader.seek(2);
+    /// assert_eq!(reader.next().unwrap()?.len(), 1);
+    #[doc = example!(end)]
+    pub fn seek(&mut self, position: u64) {
+        match &mut self.0 {
+            Source::Log(reader) => reader.seek(position),
+            Source::Routed(reader) => {
+                reader.move_to(position);
+                reader.has_failed = false;
+            }
+        }
+    }
+
+    /// A receipt that is done when the log has records at the reader's position.
+    ///
+    /// Use it to follow a log without a [`Consumer`](crate::Consumer): wait for it, await it, or
+    /// give it a time-out. Take a new one for each wait. It is also done if the position is beyond
+    /// the end or was truncated, so that the next read says so. It does not look at
+    /// [`until`](Self::until).
+    ///
+    #[doc = example!(abc)]
+    /// let mut reader = log.read(3);
+    /// assert_eq!(reader.readable().wait_timeout(Duration::ZERO)?, None);
+    /// log.append([Record::new("d")]).wait()?; // usually in another thread or process
+    /// reader.readable().wait()?;
+    /// assert_eq!(reader.next().unwrap()?.len(), 1);
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// By the receipt: `InvalidInput` if the reader has returned an error, and was not moved since.
+    /// Otherwise as for [`Partition::poll_readable`](crate::Partition::poll_readable).
+    pub fn readable(&self) -> Receipt<()> {
+        match &self.0 {
+            Source::Log(reader) => reader.readable(),
+            Source::Routed(reader) => reader.readable(),
+        }
+    }
+}
+
+/// For consumers, tables and stream processes.
+impl Reader {
+    /// Returns the next records before `end`. Unlike the iterator, this works after an error.
+    pub(crate) fn next_before(&mut self, end: u64) -> Result<Option<Records>> {
+        match &mut self.0 {
+            Source::Log(reader) => reader.next_before(end),
+            Source::Routed(reader) => {
+                reader.until = end;
+                reader.read(AtEnd::Return)
+            }
+        }
+    }
+
+    /// Returns the next records, if that needs no sync and no wait for the network. Otherwise the
+    /// caller waits with [`Reader::poll_readable`].
+    pub(crate) fn try_next(&mut self) -> Result<Option<Records>> {
+        match &mut self.0 {
+            Source::Log(reader) => reader.try_next(),
+            Source::Routed(reader) => reader.read(AtEnd::Wait),
+        }
+    }
+
+    /// Whether [`Reader::try_next`] is worth calling again. If not, registers `waker`.
+    pub(crate) fn poll_readable(&self, waker: &Waker) -> Result<bool> {
+        match &self.0 {
+            Source::Log(reader) => reader.poll_readable(waker),
+            Source::Routed(reader) => reader.poll_readable(waker),
+        }
+    }
+
+    /// Frees the reader's buffer, and goes back to a `position` that it has passed since its last
+    /// seek. Unlike after a seek, it still notices truncations and missed tombstones.
+    pub(crate) fn release(&mut self, position: u64) {
+        match &mut self.0 {
+            Source::Log(reader) => reader.release(position),
+            Source::Routed(reader) => reader.move_to(position),
+        }
+    }
+
+    /// The count of truncations when the position was last known to be valid.
+    pub(crate) fn truncations(&self) -> u64 {
+        match &self.0 {
+            Source::Log(reader) => reader.truncations,
+            Source::Routed(_) => 0,
+        }
+    }
+
+    /// Declares that the position was valid after this many truncations.
+    pub(crate) fn set_truncations(&mut self, truncations: u64) {
+        if let Source::Log(reader) = &mut self.0 {
+            reader.truncations = truncations;
+        }
+    }
+
+    /// As [`LogReader::revision_at`]. Replicas are neither truncated nor purged, so a routed
+    /// partition has only one revision.
+    pub(crate) fn revision_at(&self, offset: u64) -> Revision {
+        match &self.0 {
+            Source::Log(reader) => reader.revision_at(offset),
+            Source::Routed(_) => Revision::default(),
+        }
+    }
+
+    /// As [`LogReader::resume`].
+    pub(crate) fn resume(&mut self, revision: Revision) -> Option<u64> {
+        match &mut self.0 {
+            Source::Log(reader) => reader.resume(revision),
+            Source::Routed(_) => None,
+        }
+    }
+
+    /// After `OutOfRange`: whether records were removed before this reader reached them. If not,
+    /// the log was truncated, or has never been so long.
+    pub(crate) fn has_missed_any(&self) -> bool {
+        match &self.0 {
+            Source::Log(reader) => reader.has_missed_any(),
+            Source::Routed(reader) => reader.position < reader.partition.known().start,
+        }
+    }
+
+    /// Compaction may have removed records that this reader has passed, in favour of later ones.
+    /// Those are all before this offset.
+    pub(crate) fn replaced_to(&self) -> u64 {
+        match &self.0 {
+            Source::Log(reader) => reader.replaced_to(),
+            Source::Routed(reader) => reader.replaced_to,
+        }
+    }
+}
+
+impl Iterator for Reader {
+    type Item = Result<Records>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Result<Records>> {
+        match &mut self.0 {
+            Source::Log(reader) => reader.next(),
+            Source::Routed(reader) => reader.next(),
+        }
+    }
+}
+
+debug!(Reader, |reader| position: reader.next_offset());
+
+/// Reads a routed partition: from the replica in this process whenever that has the next record,
+/// and otherwise from the leader.
+///
+/// The source can change at any offset, also in a compacted log. No tombstone is missed by that,
+/// because no replica removes tombstones.
+struct RoutedReader {
+    partition: Arc<Routed>,
+    /// The offset that is read next.
+    position: u64,
+    until: u64,
+    /// The reader of the replica, if the last read has used it. It is at `position`.
+    local: Option<LogReader>,
+    /// The fetch for `position`, while it is in flight or its batches were not taken.
+    fetch: Option<Receipt<Fetched>>,
+    /// See [`Reader::replaced_to`]. Each replica compacts at its own pace, so this is the highest
+    /// offset of all that were read.
+    replaced_to: u64,
+    has_failed: bool,
+}
+
+/// What one attempt to read has found.
+enum Step {
+    Records(Records),
+    /// There is nothing to read now.
+    End,
+    /// Only the leader can tell.
+    Fetch,
+}
+
+impl RoutedReader {
+    fn move_to(&mut self, position: u64) {
+        self.local = None;
+        // A consumer that waits for memory must not start the same fetch again and again.
+        if self.position != position {
+            self.position = position;
+            self.fetch = None;
+        }
+    }
+
+    fn next(&mut self) -> Option<Result<Records>> {
+        if self.has_failed {
+            return None;
+        }
+        let result = self.read(AtEnd::Return);
+        self.has_failed = result.is_err();
+        result.transpose()
+    }
+
+    /// With [`AtEnd::Return`], this blocks for the leader's response. With [`AtEnd::Wait`], it
+    /// leaves the fetch in flight, and returns `None`.
+    fn read(&mut self, at_end: AtEnd) -> Result<Option<Records>> {
+        let partition = self.partition.clone();
+        loop {
+            let step = partition.with_replica(|log| self.read_replica(log))?;
+            let step = match step {
+                Some(Step::Fetch) | None if self.position < self.until => {
+                    self.read_leader(at_end)?
+                }
+                step => step.unwrap_or(Step::End),
+            };
+            match step {
+                Step::Records(records) if records.is_empty() => {}
+                Step::Records(records) => return Ok(Some(records)),
+                Step::End | Step::Fetch => return Ok(None),
+            }
+        }
+    }
+
+    fn read_replica(&mut self, log: &Arc<Log>) -> Result<Step> {
+        let end = log.bounds.end();
+        if self.position >= end && !self.partition.is_at_end(self.position, end) {
+            // The replica is behind, or the position is beyond the end of the log.
+            return Ok(Step::Fetch);
+        }
+        self.fetch = None;
+        // A reader that has failed, or belongs to an earlier replica, is not used again.
+        let kept = self.local.take().filter(|reader| reader.reads(log));
+        let mut reader =
+            kept.unwrap_or_else(|| LogReader::new(log, self.position).level(REPLICA_LEVEL));
+        let records = reader.next_before(self.until)?;
+        let has_moved = self.position != reader.next_offset();
+        self.position = reader.next_offset();
+        self.replaced_to = self.replaced_to.max(reader.replaced_to());
+        self.local = Some(reader);
+        Ok(match records {
+            None if !has_moved => Step::End,
+            records => Step::Records(records.unwrap_or_default()),
+        })
+    }
+
+    fn read_leader(&mut self, at_end: AtEnd) -> Result<Step> {
+        self.local = None;
+        let fetch = self.fetch.take().unwrap_or_else(|| {
+            let limits = FetchLimits::about(FETCH_BYTES);
+            self.partition
+                .fetch_from_leader(self.position, limits, at_end)
+        });
+        if at_end == AtEnd::Return {
+            let fetched = self.partition.block_on(&fetch)?;
+            if fetched.batches.is_empty() && self.position == fetched.log_end {
+                return Ok(Step::End);
+            }
+            return self.decode(&fetched).map(Step::Records);
+        }
+        // A consumer waits through an outage, as it does beside a replica that gets no records.
+        match unless(ErrorKind::Unavailable, fetch.finish(Some(Waker::noop())))? {
+            Some(Some(fetched)) => self.decode(&fetched).map(Step::Records),
+            Some(None) => {
+                self.fetch = Some(fetch);
+                Ok(Step::End)
+            }
+            None => Ok(Step::Records(Records::default())),
+        }
+    }
+
+    /// Decodes fetched batches, and moves behind them. An error in a later batch is left to the
+    /// next read.
+    fn decode(&mut self, fetched: &Fetched) -> Result<Records> {
+        let id = &self.partition.id;
+        let (mut builder, mut end) = (RecordsBuilder::default(), self.position);
+        let mut rest = &fetched.batches[..];
+        while !rest.is_empty() && end < self.until && builder.bytes_len() < DECODED_BYTES_MAX {
+            let len = rest.get(..BATCH_HEADER_LEN).map_or(0, BatchRef::len);
+            let batch = rest.get(..len).and_then(BatchRef::verify);
+            let batch = batch
+                .filter(|batch| (batch.base_offset()..batch.next_offset()).contains(&end))
+                .ok_or_else(|| {
+                    error!(
+                        Corrupt,
+                        "the leader has sent no good batch for offset {end}"
+                    )
+                });
+            let batch = match batch.and_then(|batch| builder.push(batch).map(|()| batch)) {
+                Ok(batch) => batch,
+                Err(error) if end == self.position => return Err(error.at(id)),
+                Err(_) => break,
+            };
+            if (batch.count() as u64) < batch.next_offset() - batch.base_offset() {
+                self.replaced_to = self.replaced_to.max(fetched.log_end);
+            }
+            end = batch.next_offset().min(self.until);
+            rest = &rest[len..];
+        }
+        let offsets = std::mem::replace(&mut self.position, end)..end;
+        Ok(builder.finish(id, offsets))
+    }
+
+    fn poll_readable(&self, waker: &Waker) -> Result<bool> {
+        match &self.fetch {
+            // The next read returns an error of the fetch.
+            Some(fetch) => Ok(!matches!(fetch.finish(Some(waker)), Ok(None))),
+            None => self.partition.poll_readable(self.position, waker),
+        }
+    }
+
+    fn readable(&self) -> Receipt<()> {
+        if self.has_failed {
+            return Receipt::done(Err(has_failed()));
+        }
+        let may_be_beyond = self.position > self.partition.known().end;
+        let readable = Readable {
+            partition: self.partition.clone(),
+            position: self.position,
+            ends: may_be_beyond.then(|| self.partition.offsets(OffsetQuery::Ends)),
+            changes: Arc::default(),
+        };
+        Receipt::pending(Arc::new(readable), 0)
+    }
+}
+
+/// The wait of a [`RoutedReader`] for records.
+struct Readable {
+    partition: Arc<Routed>,
+    position: u64,
+    /// Tells whether the position is beyond the end of the log, if that was not known.
+    ends: Option<Receipt<Offsets>>,
+    /// The partition gets this waker instead of a task's, so that it can be unregistered.
+    changes: Arc<Changes>,
+}
+
+impl Pending<()> for Readable {
+    fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<()>> {
+        if let Some(ends) = &self.ends {
+            match ends.finish(waker)? {
+                None => return Ok(None),
+                Some(ends) if ends.log_end < self.position => return Ok(Some(())),
+                Some(_) => {}
+            }
+        }
+        let poll = |waker: &Waker| self.partition.poll_readable(self.position, waker);
+        self.changes.wait_until(waker, poll)
+    }
+}
+
+impl Drop for Readable {
+    fn drop(&mut self) {
+        self.partition.forget(&self.changes.clone().into());
+    }
+}
