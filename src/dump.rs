@@ -346,6 +346,9 @@ fn dump_state(file: &dyn File, show: &mut dyn FnMut(Part)) -> Result<()> {
                 " compacted_to={compacted_to} purge_to={purge_to} purge_since={purge_since} purges={purges}"
             );
         }
+        if state.has_producers {
+            text += " has_producers=true";
+        }
         text
     };
     let mark_text = |Synced {

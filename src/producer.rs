@@ -7,7 +7,7 @@
 use crate::broker::Broker;
 use crate::partition::Partition;
 use crate::receipt::{Appended, Durability, FlushError, Pending, Receipt, Stored};
-use crate::record::{AsRecord, Batch, Record};
+use crate::record::{AsRecord, Batch, Compression, Record};
 use crate::replication::Done;
 use crate::schedule::{Maintenance, Work};
 use crate::topic::Topic;
@@ -51,6 +51,7 @@ impl Broker {
             block_max: Duration::from_secs(60),
             durability: None,
             partitioner: Partitioner::Murmur2,
+            compression: Compression::None,
         }
     }
 }
@@ -70,6 +71,7 @@ pub struct ProducerOptions {
     block_max: Duration,
     durability: Option<Durability>,
     partitioner: Partitioner,
+    compression: Compression,
 }
 
 impl ProducerOptions {
@@ -150,6 +152,23 @@ impl ProducerOptions {
         #[doc = example!(end)]
         #[doc(alias = "partitioner.class")]
         partitioner: Partitioner => partitioner;
+
+        /// The codec with which the producer compresses each batch.
+        ///
+        /// The default is [`Compression::None`]. Compression pays with batches of many records, so
+        /// set a [`linger`](Self::linger) too. A batch that would not become smaller is stored as
+        /// it is. All limits count the bytes before the compression. [`build`](Self::build) fails
+        /// with `Unsupported` if the crate's feature for the codec is off.
+        ///
+        #[doc = setter_example!(topic)]
+        /// # if cfg!(not(feature = "lz4")) { return Ok(()); }
+        /// let producer = broker.producer().compression(Compression::Lz4).build()?;
+        /// producer.send(&orders, Record::new(&[7; 100_000]))?.wait()?;
+        /// let records = orders.partition(0)?.read(0).next().unwrap()?;
+        /// assert_eq!(records.first().unwrap().value(), [7; 100_000]);
+        #[doc = example!(end)]
+        #[doc(alias = "compression.type")]
+        compression: Compression => compression;
     }
 
     /// Creates the producer.
@@ -171,6 +190,7 @@ impl ProducerOptions {
                 "batch_bytes is {batch_bytes}: it must be between 1 and buffer_bytes, {buffer_bytes}"
             );
         }
+        self.compression.codec()?;
         if !self.linger.is_zero() {
             self.broker.timer().start()?;
         }
@@ -719,6 +739,15 @@ struct SentBatch {
 }
 
 impl OpenBatch {
+    /// As [`Partition::try_store`], with the producer's compression.
+    #[inline(always)]
+    fn try_store(&self, batch: &mut Batch) -> Result<Option<Appended>> {
+        match self.options.compression {
+            Compression::None => self.log.try_store(batch, None),
+            compression => self.log.try_store_compressed(batch, compression),
+        }
+    }
+
     fn durability(&self) -> Durability {
         self.options
             .durability
@@ -820,7 +849,7 @@ impl OpenBatch {
             state.share = share;
             if !lingers && state.sent.is_none() && !self.log.is_replicated() {
                 state.batch.push(record);
-                let result = self.log.try_store(&mut state.batch, None);
+                let result = self.try_store(&mut state.batch);
                 // After an error, or if there was no room, the batch still has the record.
                 state.clear();
                 if let Some(records) = result? {
@@ -919,7 +948,7 @@ impl OpenBatch {
             self.send_to_leader(state);
             return true;
         }
-        let result = self.log.try_store(&mut state.batch, None).transpose();
+        let result = self.try_store(&mut state.batch).transpose();
         result.map(|result| self.complete(state, result)).is_some()
     }
 
@@ -930,7 +959,10 @@ impl OpenBatch {
         };
         // If the previous batch has failed in flight, this one must not overtake it.
         let earlier = state.error.unreported.clone().map_or(Ok(()), Err);
-        match earlier.and_then(|()| self.log.send(&mut state.batch, sent)) {
+        match earlier.and_then(|()| {
+            self.log
+                .send(&mut state.batch, self.options.compression, sent)
+        }) {
             Ok(()) => {
                 state.clear();
                 state.in_flight = self.take_sent(&mut state);

@@ -46,6 +46,11 @@ pub(crate) fn shard_for(command: &Command) -> u32 {
             topic_id,
             partition,
             ..
+        }
+        | Command::ForgetProducers {
+            topic_id,
+            partition,
+            ..
         } => shard_of(*topic_id, *partition),
         _ => CATALOG,
     }
@@ -81,11 +86,23 @@ pub(crate) enum Command {
         topic_id: u128,
         partition: u32,
         expected_end: Option<u64>,
+        /// The number of the transaction to which the batch belongs.
+        #[cfg_attr(
+            feature = "cluster",
+            serde(default, skip_serializing_if = "Option::is_none")
+        )]
+        transaction: Option<u32>,
         #[cfg_attr(feature = "cluster", serde(with = "serde_bytes"))]
         batch: Vec<u8>,
     },
     /// Deletes all records before an offset.
     DeleteRecords {
+        topic_id: u128,
+        partition: u32,
+        before: u64,
+    },
+    /// Forgets the producers that have written nothing from an offset on.
+    ForgetProducers {
         topic_id: u128,
         partition: u32,
         before: u64,

@@ -192,6 +192,7 @@ impl Snapshot {
                 generation: 0,
                 cut_at: None,
                 log_start: state.get().log_start,
+                has_producers: last.has_producers,
                 ..first
             },
             synced: state.synced,

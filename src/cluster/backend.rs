@@ -205,6 +205,7 @@ impl Route for ShardRoute {
             topic_id: self.topic_id,
             partition: self.partition,
             expected_end: condition.expected_end(),
+            transaction: condition.transaction(),
             batch: batch.into_bytes(),
         };
         self.submit(command, done)

@@ -4,6 +4,7 @@ use crate::cluster::codec::{Mirror, Wire, decode, encode};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
+use crate::error::Reason;
 use crate::replication::Command;
 use crate::{Error, ErrorKind, Result};
 use std::fmt;
@@ -34,6 +35,8 @@ const KINDS: [(ErrorKind, &str); 11] = [
 pub(crate) struct EncodedError {
     kind: String,
     message: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    reason: Option<Reason>,
 }
 
 impl<T: Wire + Clone> Mirror for Result<T> {
@@ -45,6 +48,7 @@ impl<T: Wire + Clone> Mirror for Result<T> {
             EncodedError {
                 kind: known.map_or("Io", |(_, name)| name).to_owned(),
                 message: error.to_string(),
+                reason: error.reason(),
             }
         })
     }
@@ -52,10 +56,12 @@ impl<T: Wire + Clone> Mirror for Result<T> {
     fn from_encoded(encoded: Self::Encoded) -> Result<Self> {
         Ok(encoded.map_err(|error| {
             let known = KINDS.iter().find(|(_, name)| *name == error.kind);
-            Error::new(
-                known.map_or(ErrorKind::Io, |(kind, _)| *kind),
-                error.message,
-            )
+            let kind = known.map_or(ErrorKind::Io, |(kind, _)| *kind);
+            let decoded = Error::new(kind, error.message);
+            match error.reason {
+                Some(reason) => decoded.because(reason),
+                None => decoded,
+            }
         }))
     }
 }

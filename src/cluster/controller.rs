@@ -6,7 +6,7 @@ use crate::cluster::context::{Context, MAINTENANCE_INTERVAL};
 use crate::cluster::description::{BrokerDescription, ClusterDescription, ShardDescription};
 use crate::cluster::message::Request;
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
-use crate::cluster::replica_log::ReplicaLog;
+
 use crate::cluster::router::Router;
 use crate::cluster::rpc::REQUEST_TIMEOUT;
 use crate::cluster::shard::{Shard, is_alive};
@@ -477,7 +477,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Proposes to delete the records that retention does not keep, and to forget deleted topics.
+    /// Proposes to delete the records that retention does not keep, and to forget idle producers and
+    /// deleted topics.
     fn enforce_retention(&self, shard: &Shard) -> Result<()> {
         let (state, broker, proposals) = (
             shard.machine.state(),
@@ -489,11 +490,20 @@ impl Controller {
         }
         let (mut deleted, mut result) = (BTreeSet::new(), Ok(()));
         for (&(topic_id, partition), PartitionState { start, .. }) in &state.shard.logs {
-            let before = self.context.metadata.with_partition(
-                &broker,
-                (topic_id, partition),
-                ReplicaLog::expired_before,
-            );
+            let before =
+                self.context
+                    .metadata
+                    .with_partition(&broker, (topic_id, partition), |log| {
+                        if let Some(before) = log.idle_producers_before() {
+                            let command = Command::ForgetProducers {
+                                topic_id,
+                                partition,
+                                before,
+                            };
+                            proposals.submit(command, Arc::new(Detached))?;
+                        }
+                        log.expired_before()
+                    });
             match before {
                 Ok(None) => drop(deleted.insert(topic_id)),
                 Ok(Some(before)) if before > *start => {

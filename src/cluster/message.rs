@@ -10,6 +10,7 @@ use crate::cluster::replica_log::BatchSummary;
 use crate::cluster::types::{BrokerInfo, ClusterId, LogId, Types, Vote};
 use crate::log::{FetchLimits, Fetched, OffsetQuery, Offsets};
 use crate::partition::AtEnd;
+use crate::record::AbortedTransaction;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use std::sync::Arc;
 
@@ -82,6 +83,7 @@ pub(crate) struct ReadResponse {
     /// What a fetch has found.
     #[serde(with = "serde_bytes")]
     pub(crate) batches: Vec<u8>,
+    pub(crate) aborted: Vec<AbortedTransaction>,
 }
 
 impl From<&ReadResponse> for Offsets {
@@ -96,6 +98,8 @@ impl From<&ReadResponse> for Fetched {
             batches: Arc::new(response.batches.clone()),
             log_start: response.offsets.log_start,
             log_end: response.offsets.log_end,
+            stable_end: response.offsets.stable_end,
+            aborted: response.aborted.clone(),
         }
     }
 }

@@ -232,19 +232,26 @@ impl Reads {
         let Some(log) = on_disk(open).await? else {
             return Ok(None);
         };
+        let readable_end =
+            |limits: FetchLimits| log.bounds.readable_end(REPLICA_LEVEL, limits.isolation);
         let needs_barrier = match request.query {
-            Query::Fetch { from, at_end, .. }
-                if at_end == AtEnd::Wait && from == log.bounds.end() =>
+            Query::Fetch {
+                from,
+                at_end,
+                limits,
+            } if at_end == AtEnd::Wait
+                && (readable_end(limits)..=log.bounds.end()).contains(&from) =>
             {
-                let readable = LogReader::new(&log, from).level(REPLICA_LEVEL).readable();
+                let reader = LogReader::new(&log, from).level(REPLICA_LEVEL);
+                let readable = reader.isolation(limits.isolation).readable();
                 if let Ok(woken) = Types::timeout(self.wait_max(), readable).await {
                     woken?;
                 }
                 // An idle reader learns no end that it did not know, and only has to find out
                 // whether it waits at the right broker.
-                from == log.bounds.end() && !shard.has_majority()
+                from >= readable_end(limits) && !shard.has_majority()
             }
-            Query::Fetch { from, .. } => from >= log.bounds.end(),
+            Query::Fetch { from, limits, .. } => from >= readable_end(limits),
             Query::Offsets(_) => true,
         };
         if needs_barrier && !shard.pass_read_barrier().await {
@@ -257,8 +264,12 @@ impl Reads {
 }
 
 fn read_log(log: &Arc<Log>, query: Query) -> Result<ReadResponse> {
-    let (offsets, batches) = match query {
-        Query::Offsets(query) => (log.offsets(query, REPLICA_LEVEL)?, Arc::default()),
+    let (offsets, batches, aborted) = match query {
+        Query::Offsets(query) => (
+            log.offsets(query, REPLICA_LEVEL)?,
+            Arc::default(),
+            Vec::new(),
+        ),
         Query::Fetch { from, limits, .. } => {
             let limits = FetchLimits {
                 bytes_max: limits.bytes_max.min(FETCH_BYTES_MAX),
@@ -269,11 +280,16 @@ fn read_log(log: &Arc<Log>, query: Query) -> Result<ReadResponse> {
             let offsets = Offsets {
                 log_start: fetched.log_start,
                 log_end: fetched.log_end,
+                stable_end: fetched.stable_end,
                 found: None,
             };
-            (offsets, fetched.batches)
+            (offsets, fetched.batches, fetched.aborted)
         }
     };
     let batches = Arc::unwrap_or_clone(batches);
-    Ok(ReadResponse { offsets, batches })
+    Ok(ReadResponse {
+        offsets,
+        batches,
+        aborted,
+    })
 }

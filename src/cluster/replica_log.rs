@@ -83,6 +83,11 @@ impl ReplicaLog {
         }
     }
 
+    /// The offset before which producers have been idle for a day, if there are such.
+    pub(crate) fn idle_producers_before(&self) -> Option<u64> {
+        self.0.producer_state.expired_before(self.0.time())
+    }
+
     /// Lets all later calls fail with `error`, because this replica cannot follow the others.
     pub(crate) fn stop(&self, error: &Error) {
         let health = &self.0.health;

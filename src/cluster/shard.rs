@@ -381,6 +381,11 @@ impl Shard {
                 topic_id,
                 partition,
                 ..
+            }
+            | Command::ForgetProducers {
+                topic_id,
+                partition,
+                ..
             } => {
                 // The topic may have been deleted since the command was submitted.
                 partition_count(topic_id).is_none_or(|count| *partition < count)

@@ -9,7 +9,7 @@ use crate::group::members::{MemberId, Members, Owner};
 use crate::log::{OffsetQuery, Offsets};
 use crate::partition::{Partition, Reader};
 use crate::receipt::{Durability, Receipt};
-use crate::record::{Records, TopicPartition};
+use crate::record::{Isolation, Records, TopicPartition};
 use crate::schedule::Work;
 use crate::{Error, ErrorKind, Result, wait};
 use parking_lot::Mutex;
@@ -53,6 +53,8 @@ pub(super) struct Assigned {
     /// The partition waits for memory to read into. The lowest ticket gets it first.
     pub(super) ticket: Option<u64>,
     pub(super) is_paused: bool,
+    /// That of the consumer, once the partition is opened.
+    isolation: Isolation,
     /// Set by the partition when it has something new. `is_idle`: it had nothing when it was last asked.
     pub(super) signal: Arc<Signal>,
     pub(super) is_idle: bool,
@@ -147,6 +149,7 @@ impl Assigned {
         if self.log.is_some() {
             return Ok(());
         }
+        self.isolation = options.isolation;
         let topic = options.broker.find_topic(&self.partition.topic)?;
         let commit = group.and_then(|group| {
             group
@@ -171,7 +174,9 @@ impl Assigned {
             return Ok(());
         };
         let level = options.read_level.unwrap_or(topic.options().read_level);
-        (self.topic_id, self.reader) = (topic.id(), Some(log.read(self.position).level(level)));
+        let reader = log.read(self.position).level(level);
+        self.reader = Some(reader.isolation(self.isolation));
+        self.topic_id = topic.id();
         self.log = Some(log);
         self.seek(start).inspect_err(|_| self.log = None)?;
         if let (None, Some(commit), Some(reader)) = (self.start, commit, &mut self.reader) {
@@ -208,6 +213,7 @@ impl Assigned {
         Ok(Some(StartAt::Offset(match (start, offsets.found) {
             (StartAt::Earliest, _) => offsets.log_start,
             (_, Some((offset, _))) => offset,
+            (_, None) if self.isolation == Isolation::ReadCommitted => offsets.stable_end,
             (_, None) => offsets.log_end,
         })))
     }
@@ -228,11 +234,16 @@ impl Assigned {
         };
         // A process that only reads may not have heard of earlier truncations.
         let all = log.refresh(Durability::Written)?;
+        // A consumer of committed records must not begin in the middle of an open transaction.
+        let latest = || match self.isolation {
+            Isolation::ReadCommitted => log.held_back_from().unwrap_or(all.next_offset),
+            Isolation::ReadUncommitted => all.next_offset,
+        };
         let position = match start {
             StartAt::Earliest => all.offset,
-            StartAt::Latest => all.next_offset,
+            StartAt::Latest => latest(),
             StartAt::Offset(offset) => offset,
-            StartAt::Time(time) => log.offset_for_time(time)?.unwrap_or(all.next_offset),
+            StartAt::Time(time) => log.offset_for_time(time)?.unwrap_or_else(latest),
         };
         let revision = reader.revision_at(self.position);
         reader.seek(position);

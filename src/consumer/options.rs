@@ -7,7 +7,7 @@ use crate::error::unless;
 use crate::group::Assignor;
 use crate::group::members::Profile;
 use crate::receipt::Durability;
-use crate::record::{Timestamp, TopicPartition};
+use crate::record::{Isolation, Timestamp, TopicPartition};
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -140,6 +140,7 @@ pub struct ConsumerOptions {
     pub(super) start_at: StartAt,
     /// `None`: that of each topic.
     pub(super) read_level: Option<Durability>,
+    pub(super) isolation: Isolation,
     pub(super) reset_below_start: Reset,
     pub(super) reset_beyond_end: Reset,
     pub(super) poll_records_max: usize,
@@ -176,6 +177,7 @@ impl Broker {
             subscription: None,
             start_at: StartAt::Earliest,
             read_level: None,
+            isolation: Isolation::default(),
             reset_below_start: Reset::Earliest,
             reset_beyond_end: Reset::Error,
             poll_records_max: 500,
@@ -371,8 +373,18 @@ impl ConsumerOptions {
         /// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 1);
         /// assert_eq!(orders.partition(0)?.durable_offset(), 0); // polling has not caused a sync
         #[doc = example!(end)]
-        #[doc(alias = "isolation.level")]
         read_level: Durability => read_level;
+
+        /// Whether the consumer returns records of transactions that are open or aborted.
+        ///
+        /// The default is [`Isolation::ReadCommitted`]. Kafka's Java client has the other one.
+        ///
+        #[doc = setter_example!(orders)]
+        /// let options = broker.consumer().isolation(Isolation::ReadUncommitted);
+        /// assert_eq!(options.assign([("orders", 0)]).build()?.poll(Duration::ZERO)?.len(), 3);
+        #[doc = example!(end)]
+        #[doc(alias = "isolation.level")]
+        isolation: Isolation => isolation;
 
         /// What to do if the next record was deleted.
         ///

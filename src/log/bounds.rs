@@ -2,6 +2,7 @@
 
 use crate::log::state::State;
 use crate::receipt::{Appended, Durability};
+use crate::record::Isolation;
 use crate::wait::Watermark;
 use parking_lot::{Mutex, RwLock};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -11,7 +12,6 @@ use std::task::Waker;
 ///
 /// Neither the start nor the durable end is beyond the end. The ends only grow, except in
 /// [`Bounds::reset`].
-#[derive(Default)]
 pub(crate) struct Bounds {
     /// All records before this offset are deleted.
     start: AtomicU64,
@@ -19,8 +19,25 @@ pub(crate) struct Bounds {
     durable: Watermark,
     /// The offset that the next record gets.
     end: Watermark,
+    /// The first offset of the oldest open transaction, or the largest number. It is lowered before
+    /// the end passes it, so it has to be read after an end.
+    first_open: Watermark,
     /// Readers hold this lock shared, and a truncation holds it exclusively.
     pub(crate) truncations: RwLock<Truncations>,
+}
+
+impl Default for Bounds {
+    fn default() -> Self {
+        let bounds = Self {
+            start: AtomicU64::default(),
+            durable: Watermark::default(),
+            end: Watermark::default(),
+            first_open: Watermark::default(),
+            truncations: RwLock::default(),
+        };
+        bounds.set_first_open(None);
+        bounds
+    }
 }
 
 impl Bounds {
@@ -43,6 +60,50 @@ impl Bounds {
     #[inline]
     pub(crate) fn visible_end(&self, level: Durability) -> u64 {
         self.watermark(level).get()
+    }
+
+    /// Kafka's last stable offset: the end of the records that have reached `level`, and that no
+    /// open transaction comes before.
+    #[inline]
+    pub(crate) fn stable_end(&self, level: Durability) -> u64 {
+        let end = self.visible_end(level);
+        match self.first_open.get() {
+            // The first records of the transaction may be deleted.
+            first_open if first_open < end => first_open.max(self.start()).min(end),
+            _ => end,
+        }
+    }
+
+    /// The stable end, if a transaction is open.
+    pub(crate) fn held_back_from(&self) -> Option<u64> {
+        (self.first_open.get() < u64::MAX).then(|| self.stable_end(Durability::Written))
+    }
+
+    /// The end of the records that a reader may get.
+    #[inline]
+    pub(crate) fn readable_end(&self, level: Durability, isolation: Isolation) -> u64 {
+        match isolation {
+            Isolation::ReadCommitted => self.stable_end(level),
+            Isolation::ReadUncommitted => self.visible_end(level),
+        }
+    }
+
+    /// Publishes where the oldest open transaction begins. [`Bounds::wake_stable`] has to follow.
+    pub(super) fn set_first_open(&self, offset: Option<u64>) {
+        self.first_open.set(offset.unwrap_or(u64::MAX));
+    }
+
+    /// Whether no open transaction holds back the stored record at `offset`. If one does, `waker` is
+    /// registered.
+    #[inline]
+    pub(super) fn poll_stable(&self, offset: u64, waker: &Waker) -> bool {
+        // A reader before the start has to go on, and get its error.
+        self.first_open.reached(offset + 1, waker) || offset < self.start()
+    }
+
+    /// Calls the wakers that have waited for a marker. The caller must not hold a lock.
+    pub(crate) fn wake_stable(&self) {
+        self.first_open.wake();
     }
 
     #[inline]
@@ -127,12 +188,14 @@ impl Bounds {
     pub(crate) fn wake_all(&self) {
         self.end.wake_all();
         self.durable.wake_all();
+        self.first_open.wake_all();
     }
 
     /// Unregisters a waker.
     pub(crate) fn forget(&self, waker: &Waker) {
         self.end.forget(waker);
         self.durable.forget(waker);
+        self.first_open.forget(waker);
     }
 }
 

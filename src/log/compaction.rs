@@ -11,6 +11,12 @@
 //! and each file stores the number of the last purge that has changed it. So a `Reader` notices
 //! when it reaches a file that lacks tombstones which it would need.
 //!
+//! A pass ends before the first open transaction. It removes the records of aborted transactions,
+//! and they replace nothing. A batch that has lost all records keeps its header as long as a replay
+//! needs it to find the state of producers and transactions. The marker of a commit is treated like
+//! a tombstone once no batch of its transaction is left. The marker of an abort stays, because a
+//! Kafka client that has fetched the aborted records would otherwise skip later ones too.
+//!
 //! Each pass also erases the records before the start of the log from the first segment. If the log
 //! is not compacted by key, that is all that a pass does.
 //!
@@ -24,11 +30,14 @@ use crate::error::unless;
 use crate::health::Activity;
 use crate::log::lag::{self, Lag};
 use crate::log::{Cleanup, Log};
-use crate::record::{BatchRef, FRAME_LEN, RecordRef, Records, TopicPartition, empty_batch};
+use crate::receipt::Durability;
+use crate::record::{
+    BatchRef, FRAME_LEN, Outcome, RecordRef, Records, TopicPartition, empty_batch,
+};
 use crate::schedule::Maintenance;
 use crate::segment::{COMPACTED, Frames, HEADER_LEN, Header, Name, Segment};
 use crate::{Error, ErrorKind, Result};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -39,7 +48,7 @@ const STEP_BYTES: u32 = 8 << 20;
 const KEYS_BYTES_MAX: usize = 64 << 20;
 /// The memory that a key takes in addition to its bytes, roughly.
 const KEY_BYTES: usize = 64;
-/// The delay before a retry while another log is being compacted.
+/// The delay before a retry while another log is being compacted, or a transaction is open.
 const BUSY_DELAY: Duration = Duration::from_secs(1);
 /// The delay before a retry after an error, such as a full disk.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -103,7 +112,8 @@ pub(super) fn before_close(log: &Log) {
     {}
 }
 
-/// Erases all records that are replaced or deleted now. Blocks until that is done.
+/// Erases all records that are replaced or deleted now, up to the first open transaction. Blocks
+/// until that is done.
 pub(super) fn compact_now(log: &Log) -> Result<()> {
     let mut current = log.shared.compaction.lock();
     // An unfinished pass of this log may not cover all of it, and would use the same file.
@@ -113,7 +123,7 @@ pub(super) fn compact_now(log: &Log) -> Result<()> {
     let end = log.bounds.end();
     loop {
         let compacted_to = log.lock_upkeep_for_write()?.state.get().compacted_to;
-        let (start, end) = (log.bounds.start(), end.min(log.bounds.end()));
+        let (start, end) = (log.bounds.start(), end.min(stable_end(log)));
         let is_dirty = log.settings.needs_keys() && compacted_to.max(start) < end;
         let last_offset = match unless(ErrorKind::OutOfRange, lag::has_deleted_records(log))? {
             _ if is_dirty => end - 1,
@@ -138,6 +148,11 @@ pub(super) fn compact_now(log: &Log) -> Result<()> {
             return Ok(());
         }
     }
+}
+
+/// The records from this offset on may still be aborted, so they must not replace earlier ones.
+fn stable_end(log: &Log) -> u64 {
+    log.bounds.stable_end(Durability::Written)
 }
 
 /// Makes sure that the record at `offset` is in a complete segment, where a pass can reach it.
@@ -219,8 +234,9 @@ pub(super) struct Pass {
     /// The last offset of each key that was noted.
     last: HashMap<Box<[u8]>, u64>,
     keys_bytes: usize,
-    /// The offset of the last batch of each producer that numbers its records.
-    producers: HashMap<i64, u64>,
+    /// The producers that have a batch before `done_to` whose marker comes later. `None`: a segment
+    /// was left out, so this is not known.
+    unended: Option<HashSet<i64>>,
     /// The keys before this offset were noted, by this pass or by an earlier one.
     noted_to: u64,
     /// The keys before this offset will be noted.
@@ -236,6 +252,7 @@ pub(super) struct Pass {
     /// All segments before this offset are done.
     done_to: u64,
     rewrite: Option<Rewrite>,
+    /// A tombstone or a marker waits for a purge.
     has_tombstones: bool,
     /// The disk was full. From then on segments are not merged, because smaller files may fit.
     lacks_space: bool,
@@ -257,6 +274,7 @@ impl Pass {
         let (required, remaining) = match lag::measure(log)? {
             Lag::None => (None, None),
             Lag::Remaining(remaining) => (None, Some(remaining)),
+            Lag::Exceeded { offset, .. } if offset >= stable_end(log) => (None, Some(BUSY_DELAY)),
             Lag::Exceeded { offset, .. } => (Some(offset), None),
         };
         let begun = Self::begin(log, required)?;
@@ -281,6 +299,7 @@ impl Pass {
             truncations,
             deleted_to,
             begun_at,
+            unended: Some(HashSet::new()),
             ..Self::default()
         };
         let Some(tombstone_age) = log.settings.get().compaction.tombstone_age() else {
@@ -294,9 +313,14 @@ impl Pass {
         };
         let state = log.lock_upkeep_for_write()?.state.get();
         let (mut clean_bytes, mut dirty_bytes, mut end) = (0, 0, 0);
+        let stable_end = stable_end(log);
         for offsets in log.segments.complete_from(0) {
+            end = offsets.end.min(stable_end);
+            if end < offsets.end {
+                // This segment does not count, or it would make one pass after the other begin.
+                break;
+            }
             let bytes = log.facts(offsets.start)?.bytes;
-            end = offsets.end;
             if end > state.compacted_to {
                 dirty_bytes += bytes;
             } else {
@@ -367,6 +391,7 @@ impl Pass {
                 // Later segments may need less space, and give some back.
                 self.done_to = offsets.end;
                 self.has_left_out = true;
+                self.unended = None;
                 return Ok(Progress::Unfinished);
             }
         }
@@ -384,7 +409,7 @@ impl Pass {
         let mut rewrite = match self.rewrite.take() {
             Some(rewrite) => rewrite,
             None => match self.next_offsets(log)? {
-                Some(offsets) => Rewrite::new(log.segment_of(offsets.start)?, offsets),
+                Some(offsets) => Rewrite::new(log.segment_of(offsets.start)?, offsets, self),
                 None => return self.finish(log),
             },
         };
@@ -424,7 +449,7 @@ impl Pass {
         let segment = log.segment_of(self.noted_to)?;
         let mut frames = Frames::new(segment.position_of(self.noted_to)?);
         let mut stop = frames.position.saturating_add(STEP_BYTES);
-        while frames.position < segment.end().min(stop) {
+        while frames.position < segment.end().min(stop) && self.noted_to < self.end {
             if frames.next(&segment, segment.end())?.is_none() {
                 return Err(damage(&frames, &segment, self.noted_to));
             }
@@ -434,20 +459,17 @@ impl Pass {
                 stop = frames.position.saturating_add(STEP_BYTES);
                 continue;
             }
-            for record in &decode(&frames)? {
+            let records = if self.is_aborted(log, batch) {
+                Records::default()
+            } else {
+                decode(&frames)?
+            };
+            for record in &records {
                 if let Some(key) = record.key()
                     && self.last.insert(key.into(), record.offset()).is_none()
                 {
                     self.keys_bytes += key.len() + KEY_BYTES;
                 }
-            }
-            if let Some(producer) = batch.producer()
-                && self
-                    .producers
-                    .insert(producer.id, batch.base_offset())
-                    .is_none()
-            {
-                self.keys_bytes += KEY_BYTES;
             }
             self.noted_to = batch.next_offset();
             if self.keys_bytes >= KEYS_BYTES_MAX {
@@ -472,24 +494,37 @@ impl Pass {
             let Some(frame) = rewrite.frames.next(&rewrite.old, end)? else {
                 return Err(damage(&rewrite.frames, &rewrite.old, rewrite.next_offset));
             };
-            rewrite.next_offset = rewrite.frames.batch().next_offset();
+            let batch = rewrite.frames.batch();
+            rewrite.next_offset = batch.next_offset();
             let records = decode(&rewrite.frames)?;
-            let removed_count = records.iter().filter(|record| self.removes(record)).count();
+            let is_aborted = self.is_aborted(log, batch);
+            let is_kept = |record: &RecordRef<'_>| !is_aborted && !self.removes(record);
+            let kept_count = records.iter().filter(is_kept).count();
+            let has_tombstones = records
+                .iter()
+                .any(|record| record.is_tombstone() && is_kept(&record));
+            let is_unused = kept_count == 0 && !rewrite.needs_header(log, batch);
+            let waits_for_purge =
+                is_unused && batch.is_control() && batch.base_offset() >= self.purge_to;
+            let is_dropped = is_unused && !waits_for_purge;
             let Some(new) = rewrite.new.clone() else {
                 let is_merge = rewrite.old.next_offset() < rewrite.offsets.end;
-                if removed_count > 0 || is_merge {
+                if kept_count < records.len()
+                    || is_dropped && batch.producer().is_some()
+                    || is_merge
+                {
                     // A new file is needed after all, so the segment is read again from its start.
                     *rewrite = Rewrite {
                         new: Some(self.create_file(log, rewrite)?),
-                        ..Rewrite::new(rewrite.old.clone(), rewrite.offsets.clone())
+                        ..Rewrite::new(rewrite.old.clone(), rewrite.offsets.clone(), self)
                     };
                     return Ok(false);
                 }
-                self.has_tombstones |= records.iter().any(|record| record.is_tombstone());
+                self.has_tombstones |= has_tombstones || waits_for_purge;
+                rewrite.note_kept();
                 continue;
             };
-            let batch = rewrite.frames.batch();
-            if removed_count == batch.count() && self.can_merge(batch) {
+            if is_dropped {
                 if rewrite.empty.is_empty() {
                     rewrite.empty.start = batch.base_offset();
                 }
@@ -497,15 +532,13 @@ impl Pass {
                 rewrite.empty_time = frame.time;
                 continue;
             }
-            let mut framed = if removed_count > 0 {
-                let kept = records.iter().map(|record| !self.removes(&record));
-                batch.retain(kept)?
+            let mut framed = if kept_count < records.len() {
+                batch.retain(records.iter().map(|record| is_kept(&record)))?
             } else {
                 [&[0; FRAME_LEN], batch.bytes].concat()
             };
-            self.has_tombstones |= records
-                .iter()
-                .any(|record| record.is_tombstone() && !self.removes(&record));
+            self.has_tombstones |= has_tombstones || waits_for_purge;
+            rewrite.note_kept();
             rewrite.write_empty()?;
             new.append(&mut rewrite.window, &mut framed, frame.time)?;
         }
@@ -538,15 +571,9 @@ impl Pass {
         is_replaced || record.is_tombstone() && record.offset() < self.purge_to
     }
 
-    /// Whether a batch without records can be merged with its neighbours. The last batch of each
-    /// producer stays, because it holds the sequence number that has to come next.
-    fn can_merge(&self, batch: BatchRef<'_>) -> bool {
-        let is_last = batch.producer().is_some_and(|producer| {
-            self.producers
-                .get(&producer.id)
-                .is_none_or(|last| *last <= batch.base_offset())
-        });
-        !batch.is_control() && !is_last
+    /// Whether this pass removes all records of a batch, because their transaction was aborted.
+    fn is_aborted(&self, log: &Log, batch: BatchRef<'_>) -> bool {
+        batch.base_offset() < self.end && log.producer_state.find_aborted(batch).is_some()
     }
 
     /// Creates the file that will replace the segments of `rewrite`.
@@ -579,8 +606,13 @@ impl Pass {
     /// Puts the new file in the place of the old ones, if a new one was needed.
     fn replace(&mut self, log: &Log, rewrite: Rewrite) -> Result<()> {
         let Rewrite {
-            old, offsets, new, ..
+            old,
+            offsets,
+            new,
+            unended,
+            ..
         } = rewrite;
+        self.unended = unended;
         let Some(new) = new else {
             self.done_to = offsets.end;
             return Ok(());
@@ -597,6 +629,7 @@ impl Pass {
         if !log.segments.has_base_offset(offsets.start) || self.is_outdated(log) {
             // The first of the segments was deleted meanwhile. The remaining ones are done again.
             self.done_to = offsets.start + 1;
+            self.unended = None;
             return log.directory.remove(COMPACTED);
         }
         // The new file's name is synced first. Otherwise a power cut could keep only the rename,
@@ -676,10 +709,12 @@ struct Rewrite {
     empty: Range<u64>,
     /// When the last of these batches was appended.
     empty_time: u32,
+    /// Like [`Pass::unended`], for the batches before `next_offset`.
+    unended: Option<HashSet<i64>>,
 }
 
 impl Rewrite {
-    fn new(first: Arc<Segment>, offsets: Range<u64>) -> Self {
+    fn new(first: Arc<Segment>, offsets: Range<u64>, pass: &Pass) -> Self {
         Self {
             next_offset: offsets.start,
             offsets,
@@ -689,7 +724,34 @@ impl Rewrite {
             window: Window::default(),
             empty: 0..0,
             empty_time: 0,
+            unended: pass.unended.clone(),
         }
+    }
+
+    /// Whether a batch has to stay even if it has no records.
+    fn needs_header(&self, log: &Log, batch: BatchRef<'_>) -> bool {
+        let ends_nothing = |producer_id| {
+            self.unended
+                .as_ref()
+                .is_some_and(|unended| !unended.contains(&producer_id))
+        };
+        let is_needed_marker = match batch.marker() {
+            Some(marker) => marker.outcome == Outcome::Aborted || !ends_nothing(marker.producer_id),
+            None => batch.is_control(),
+        };
+        is_needed_marker || log.producer_state.needs(batch)
+    }
+
+    /// Notes that the current batch stays.
+    fn note_kept(&mut self) {
+        let batch = self.frames.batch();
+        let Some(unended) = &mut self.unended else {
+            return;
+        };
+        if let Some(marker) = batch.marker() {
+            unended.remove(&marker.producer_id);
+        }
+        unended.extend(batch.transactional_producer());
     }
 
     /// Covers the offsets `empty` with as few empty batches as possible.
@@ -731,7 +793,7 @@ mod tests {
     use crate::disk::SimDisk;
     use crate::log::{FetchLimits, Shared};
     use crate::partition::Partition;
-    use crate::record::{Batch, FRAME_LEN, Record, Timestamp, TimestampSource, place};
+    use crate::record::{FRAME_LEN, Record};
     use crate::schedule::Schedule;
     use crate::settings::Compaction;
     use crate::settings::TopicOptions;
@@ -795,50 +857,6 @@ mod tests {
         let before = keys(&other);
         other.maintain().unwrap();
         assert_eq!(keys(&other), before);
-    }
-
-    // SEMANTICS 43
-    #[test]
-    fn the_last_batch_of_each_producer_stays() {
-        let log = open(&SimDisk::new(1));
-        for (offset, producer) in (0..).zip([1_u64, 2, 1, 2, 3, 1]) {
-            let mut batch = Batch::new();
-            batch.push(&Record::new("a").key("a"));
-            batch
-                .finish(Timestamp::default(), TimestampSource::Producer)
-                .unwrap();
-            let mut framed = batch.framed(offset).to_vec();
-            framed[FRAME_LEN + 43..FRAME_LEN + 51].copy_from_slice(&producer.to_be_bytes());
-            let crc = crc_fast::crc32_iscsi(&framed[FRAME_LEN + 21..]);
-            framed[FRAME_LEN + 17..FRAME_LEN + 21].copy_from_slice(&crc.to_be_bytes());
-            place(&mut framed, offset, 0);
-            log.log().append_placed(&mut framed, None).unwrap();
-        }
-        for _ in 0..100 {
-            log.append([Record::new(&[0; 100]).key("a")])
-                .wait()
-                .unwrap();
-        }
-        log.maintain().unwrap();
-        let mut found = Vec::new();
-        log.log()
-            .read_batches(0, FetchLimits::about(1000), |_, batch| {
-                found.push((
-                    batch.base_offset()..batch.next_offset(),
-                    batch.count(),
-                    batch.producer().map(|producer| producer.id),
-                ));
-            })
-            .unwrap();
-        assert_eq!(
-            found[..4],
-            [
-                (0..3, 0, None),
-                (3..4, 0, Some(2)),
-                (4..5, 0, Some(3)),
-                (5..6, 0, Some(1))
-            ]
-        );
     }
 
     /// A copy that was begun before a compaction goes on after it, at an offset inside of an empty

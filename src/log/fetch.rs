@@ -8,9 +8,10 @@
 use crate::Result;
 use crate::log::{Log, lookup};
 use crate::receipt::Durability;
-use crate::record::{BatchRef, Timestamp};
+use crate::record::{AbortedTransaction, BatchRef, Isolation, Timestamp};
 use crate::segment::Frames;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -23,6 +24,7 @@ pub(crate) struct FetchLimits {
     pub(crate) at_least_one: bool,
     /// The level that a record needs. A fetch never syncs.
     pub(crate) level: Durability,
+    pub(crate) isolation: Isolation,
 }
 
 impl FetchLimits {
@@ -31,6 +33,7 @@ impl FetchLimits {
         bytes_max: 0,
         at_least_one: false,
         level: Durability::Durable,
+        isolation: Isolation::ReadUncommitted,
     };
 
     /// At least one durable batch, and more as long as they fit into `bytes_max`.
@@ -39,6 +42,7 @@ impl FetchLimits {
             bytes_max,
             at_least_one: true,
             level: Durability::Durable,
+            isolation: Isolation::ReadUncommitted,
         }
     }
 }
@@ -52,6 +56,11 @@ pub(crate) struct Fetched {
     pub(crate) log_start: u64,
     /// The end of the records at the requested level: Kafka's high watermark.
     pub(crate) log_end: u64,
+    /// Where readers of committed records stop: Kafka's last stable offset.
+    pub(crate) stable_end: u64,
+    /// The aborted transactions that have records in `batches`, by their first offsets. The receiver
+    /// has to skip these records. It is empty for [`Isolation::ReadUncommitted`].
+    pub(crate) aborted: Vec<AbortedTransaction>,
 }
 
 impl Fetched {
@@ -65,6 +74,16 @@ impl Fetched {
             );
         }
         Ok(())
+    }
+}
+
+impl Fetched {
+    /// The end of the records that a reader may get.
+    pub(crate) fn readable_end(&self, isolation: Isolation) -> u64 {
+        match isolation {
+            Isolation::ReadCommitted => self.stable_end,
+            Isolation::ReadUncommitted => self.log_end,
+        }
     }
 }
 
@@ -87,6 +106,8 @@ pub(crate) struct Offsets {
     pub(crate) log_start: u64,
     /// The end of the records at the requested level.
     pub(crate) log_end: u64,
+    /// Where readers of committed records stop. `found` may be at or after it.
+    pub(crate) stable_end: u64,
     /// The offset of the record, and its timestamp in milliseconds.
     pub(crate) found: Option<(u64, i64)>,
 }
@@ -98,17 +119,30 @@ impl Log {
             self.ensure_readable()?;
             self.refresh()?;
             let (log_start, mut batches) = (self.bounds.start(), Vec::new());
+            let mut aborted = BTreeMap::new();
+            let mut has_transactions = false;
             if from >= log_start {
                 self.read_batches(from, limits, |_, batch| {
-                    batches.extend_from_slice(batch.bytes)
+                    batches.extend_from_slice(batch.bytes);
+                    if limits.isolation == Isolation::ReadCommitted && batch.is_transactional() {
+                        has_transactions = true;
+                        let found = self.producer_state.find_aborted(batch);
+                        aborted.extend(found.map(|found| (found.offsets.start, found)));
+                    }
                 })?;
             }
+            if has_transactions && self.has_misjudged_transactions(from) {
+                return self.fetch(from, limits);
+            }
+            let stable_end = self.bounds.stable_end(limits.level);
             Ok(Fetched {
                 batches: Arc::new(batches),
                 log_start,
                 // Read last, so that it covers the batches, and all records that replace one of
                 // theirs.
                 log_end: self.bounds.visible_end(limits.level),
+                stable_end,
+                aborted: aborted.into_values().collect(),
             })
         })
     }
@@ -132,7 +166,10 @@ impl Log {
         }
         // This keeps truncations out.
         let _truncations = self.bounds.truncations.read();
-        let (mut offsets, mut len) = (from..self.bounds.visible_end(limits.level), 0);
+        let (mut offsets, mut len) = (
+            from..self.bounds.readable_end(limits.level, limits.isolation),
+            0,
+        );
         let mut take_if_room = |time, batch: BatchRef<'_>| {
             let is_due = len == 0 && limits.at_least_one;
             len += batch.bytes.len();
@@ -199,11 +236,13 @@ impl Log {
             OffsetQuery::Last => lookup::last_record(self)?
                 .and_then(|records| records.last().map(|last| (last.offset(), last.timestamp()))),
         };
+        let stable_end = self.bounds.stable_end(level);
         let (log_start, log_end) = (self.bounds.start(), self.bounds.visible_end(level));
         let found = found.filter(|(offset, _)| *offset < log_end);
         Ok(Offsets {
             log_start,
             log_end,
+            stable_end,
             found: found.map(|(offset, timestamp)| (offset, timestamp.as_millis())),
         })
     }

@@ -7,6 +7,7 @@
 use crate::error::unless;
 use crate::log::Log;
 use crate::log::budget::Blocked;
+use crate::log::producer_state;
 use crate::log::recovery::Plan;
 use crate::log::state::StateFile;
 use crate::log::upkeep::UpkeepGuard;
@@ -78,7 +79,9 @@ impl Follower {
                 // unfinished truncation are about to be removed.
                 last.scan(None, state.get().cut_at.unwrap_or(u64::MAX))?;
                 log.bounds.follow_end(last.next_offset());
-                return Ok(());
+                if unless(ErrorKind::NotFound, producer_state::load_appended(&upkeep))?.is_some() {
+                    return Ok(());
+                }
             }
             let (old, new) = (upkeep.state.get(), state.get());
             if new.truncations != old.truncations {

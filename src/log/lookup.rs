@@ -4,7 +4,7 @@ use crate::error::unless;
 use crate::log::follow::RETRIES_MAX;
 use crate::log::{Log, LogReader};
 use crate::receipt::Durability;
-use crate::record::{Records, Timestamp};
+use crate::record::{Isolation, Records, Timestamp};
 use crate::segment::{Frames, Segment};
 use crate::{ErrorKind, Result};
 use std::cmp::Reverse;
@@ -86,7 +86,10 @@ pub(super) fn latest(log: &Arc<Log>) -> Result<Found> {
                 break;
             }
             let reader = LogReader::new(log, offsets.start).until(offsets.end);
-            for records in reader.level(Durability::Written) {
+            for records in reader
+                .level(Durability::Written)
+                .isolation(Isolation::ReadUncommitted)
+            {
                 let records = records?;
                 let keys = records
                     .iter()
@@ -121,7 +124,10 @@ fn find_time(log: &Arc<Log>, start: u64, timestamp: Timestamp) -> Result<Found> 
             None => base_offset,
         };
         // A follower cannot sync, and the record may not be durable yet.
-        for records in LogReader::new(log, from.max(start)).level(Durability::Written) {
+        for records in LogReader::new(log, from.max(start))
+            .level(Durability::Written)
+            .isolation(Isolation::ReadUncommitted)
+        {
             let records = records?;
             if let Some(record) = records
                 .iter()

@@ -11,6 +11,7 @@
 //! | the deadline for erasing obsolete records | `LagTracker` |
 //! | the active segment | [`Writer`], and `Preallocator` for the space after its last batch |
 //! | the file `state`, renames and removals | [`UpkeepGuard`] |
+//! | idempotent producers, open and aborted transactions | [`ProducerState`] |
 //! | threads that wait for a sync | [`SyncWaiters`] |
 //! | the bytes that a sync of several logs has made durable | [`journal::Journal`] |
 //! | open, stopped or closed | [`Monitor`] |
@@ -32,8 +33,8 @@
 //! 5  Log::writer                           an append; sealing the active segment
 //! 6  SegmentSet                            held while a file is opened or replaced
 //! 7  SyncWaiters, History, LiveSettings, UnreportedErrors, Monitor, the waiters of Bounds, the
-//!    locks inside a Segment, the lists of the Journal, and the lists and the random numbers of
-//!    Shared
+//!    locks inside a Segment and inside ProducerState, the lists of the Journal, and the lists and
+//!    the random numbers of Shared
 //! ```
 //!
 //! The locks of level 7 are held briefly, and no lock of the levels above is awaited under them. A
@@ -50,6 +51,8 @@ mod follow;
 pub(crate) mod journal;
 mod lag;
 pub(crate) mod lookup;
+pub(crate) mod producer_state;
+pub(crate) mod producers;
 pub(crate) mod reader;
 mod recovery;
 pub(crate) mod repair;
@@ -60,12 +63,14 @@ mod settings;
 mod shared;
 pub(crate) mod state;
 mod sync;
+mod transactions;
 mod unreported;
 mod upkeep;
 mod write;
 
 pub(crate) use bounds::Revision;
 pub(crate) use fetch::{FetchLimits, Fetched, OffsetQuery, Offsets};
+pub(crate) use producers::ProducerDescription;
 pub(crate) use reader::LogReader;
 pub(crate) use recovery::Plan;
 pub use recovery::RecoveryReport;
@@ -77,7 +82,9 @@ use crate::disk::{Directory, File};
 use crate::error::unless;
 use crate::health::{Activity, Monitor, queue_event};
 use crate::receipt::{Appended, Durability, DurableLog};
-use crate::record::{Batch, BatchRef, SealedBatch, Timestamp, TopicPartition, empty_batch};
+use crate::record::{
+    Batch, BatchRef, Condition, Isolation, SealedBatch, Timestamp, TopicPartition, empty_batch,
+};
 use crate::schedule::{Maintenance, Work};
 use crate::segment::{Name, Segment};
 use crate::settings::TopicOptions;
@@ -87,6 +94,8 @@ use budget::Blocked;
 use clock::{LogClock, MaintenanceTimer};
 use follow::Follower;
 use parking_lot::{Mutex, MutexGuard};
+use producer_state::ProducerState;
+use producers::Admission;
 use reserve::PAGE_LEN;
 use segments::{Extent, SegmentFacts, SegmentSet};
 use state::StateFile;
@@ -114,6 +123,7 @@ pub(crate) struct Log {
     pub(crate) bounds: Bounds,
     history: History,
     segments: SegmentSet,
+    pub(crate) producer_state: ProducerState,
     writer: Mutex<Writer>,
     upkeep: Mutex<Upkeep>,
     sync_waiters: SyncWaiters,
@@ -151,6 +161,7 @@ impl Log {
             bounds: Bounds::default(),
             history: History::default(),
             segments: SegmentSet::default(),
+            producer_state: ProducerState::default(),
             writer: Mutex::new(Writer::new(clock)),
             upkeep: Mutex::new(Upkeep::new(state, clock.at(now))),
             sync_waiters: SyncWaiters::default(),
@@ -364,6 +375,7 @@ impl Log {
     fn sync_and_retain(&self, upkeep: &mut UpkeepGuard<'_>) -> Result<()> {
         upkeep.sync()?;
         upkeep.complete_full_segments()?;
+        producer_state::maintain(upkeep)?;
         match retention::apply(upkeep) {
             Err(error) if self.refuses_writes() => Err(error),
             // All records are on the disk, and the next process can delete the old ones.
@@ -402,40 +414,13 @@ impl Log {
         expected_end: Option<u64>,
     ) -> Result<Option<Appended>> {
         let now = self.finish_batch(batch)?;
-        let unplaced = &mut *batch;
-        let appended = self.try_store(move |offset| unplaced.framed(offset), expected_end, now)?;
-        if appended.is_some() {
-            batch.clear();
-        }
-        Ok(appended)
-    }
-
-    /// Like [`Log::try_append`], for a batch that is complete.
-    pub(crate) fn try_append_sealed(
-        &self,
-        batch: &mut SealedBatch,
-        expected_end: Option<u64>,
-    ) -> Result<Option<Appended>> {
-        self.shared.check_writable()?;
-        let now = self.shared.schedule.clock.timestamp();
-        self.try_store(move |offset| batch.framed(offset), expected_end, now)
-    }
-
-    /// Stores the batch that `place` returns for its offset.
-    #[inline(always)]
-    fn try_store<'a>(
-        &self,
-        place: impl FnOnce(u64) -> &'a mut [u8],
-        expected_end: Option<u64>,
-        now: Timestamp,
-    ) -> Result<Option<Appended>> {
         let mut writer = self.writer.lock();
         self.ensure_healthy()?;
         let offset = self.bounds.end();
         if expected_end.unwrap_or(offset) != offset {
             bail!(Conflict, "the log ends at offset {}", self.bounds.end());
         }
-        let Some(next_offset) = writer.append(self, place(offset), now, None)? else {
+        let Some(next_offset) = writer.append(self, batch.framed(offset), now, None)? else {
             return Ok(None);
         };
         self.bounds.advance_end_locked(next_offset);
@@ -443,11 +428,84 @@ impl Log {
         if writer.wants_sync() {
             self.schedule_sync(writer);
         }
+        batch.clear();
         Ok(Some(Appended {
             offset,
             next_offset,
             truncations,
         }))
+    }
+
+    /// Like [`Log::try_append`], for a batch that may come from an idempotent or a transactional
+    /// producer. A duplicate is not stored again, and gets the offsets of the original.
+    ///
+    /// After a marker, the caller has to call [`Bounds::wake_stable`] as well.
+    ///
+    /// # Errors
+    /// As [`producers::Producers::check`], besides those of an append.
+
+    pub(crate) fn try_append_sealed(
+        &self,
+        sealed: &mut SealedBatch,
+        condition: Condition,
+    ) -> Result<Option<Appended>> {
+        self.shared.check_writable()?;
+        let mut writer = self.lock_writer_for(sealed.batch())?;
+        let truncations = writer.truncations;
+        let admission = self
+            .producer_state
+            .check(sealed.batch(), condition.transaction())?;
+        let offsets = match admission {
+            Admission::Duplicate(offsets) => offsets,
+            Admission::Append => {
+                let offset = self.bounds.end();
+                if condition.expected_end().is_some_and(|end| end != offset) {
+                    bail!(Conflict, "the log ends at offset {offset}");
+                }
+                let Some(end) = self.store_locked(&mut writer, sealed.framed(offset), None)? else {
+                    return Ok(None);
+                };
+                if writer.wants_sync() {
+                    self.schedule_sync(writer);
+                }
+                offset..end
+            }
+        };
+        Ok(Some(Appended {
+            offset: offsets.start,
+            next_offset: offsets.end,
+            truncations,
+        }))
+    }
+
+    /// Takes the writer lock in order to append `batch`, which may have a producer id.
+    fn lock_writer_for(&self, batch: BatchRef<'_>) -> Result<MutexGuard<'_, Writer>> {
+        if batch.producer().is_some() && !self.producer_state.is_used() {
+            producer_state::enable(self)?;
+        }
+        let writer = self.writer.lock();
+        self.ensure_healthy()?;
+        Ok(writer)
+    }
+
+    /// Like [`Writer::append`], and publishes the batch with what it says about its producer.
+    fn store_locked(
+        &self,
+        writer: &mut Writer,
+        framed: &mut [u8],
+        time: Option<u32>,
+    ) -> Result<Option<u64>> {
+        let now = self.shared.schedule.clock.timestamp();
+        let Some(next_offset) = writer.append(self, framed, now, time)? else {
+            return Ok(None);
+        };
+        let batch = BatchRef::framed(framed);
+        if batch.producer().is_some() {
+            let time = writer.active().map_or(0, |active| active.last_append());
+            self.producer_state.note_locked(self, batch, time);
+        }
+        self.bounds.advance_end_locked(next_offset);
+        Ok(Some(next_offset))
     }
 
     /// Checks a batch against the settings, and completes its header. Returns the time of day.
@@ -598,6 +656,7 @@ impl Log {
         }
         self.bounds.wake(Durability::Written);
         self.bounds.wake(Durability::Durable);
+        self.bounds.wake_stable();
         Ok(())
     }
 
@@ -608,9 +667,7 @@ impl Log {
         offsets: std::ops::Range<u64>,
         time: Option<u32>,
     ) -> Result<bool> {
-        let now = self.shared.schedule.clock.timestamp();
-        let mut writer = self.writer.lock();
-        self.ensure_healthy()?;
+        let mut writer = self.lock_writer_for(BatchRef::framed(framed))?;
         let end = self.bounds.end();
         if offsets.end <= end {
             return Ok(true);
@@ -626,10 +683,9 @@ impl Log {
         }
         // Positions in a segment have 32 bits.
         u32::try_from(framed.len()).map_err(|_| error!(OutOfRange, "the batch is too long"))?;
-        let Some(next_offset) = writer.append(self, framed, now, time)? else {
+        let Some(next_offset) = self.store_locked(&mut writer, framed, time)? else {
             return Ok(false);
         };
-        self.bounds.advance_end_locked(next_offset);
         self.bounds.advance_durable(next_offset);
         if writer.wants_sync() {
             self.schedule_sync(writer);
@@ -670,7 +726,8 @@ impl Log {
         committed.map_err(|error| self.fail(error))?;
         writer.state_handles.file_exists = true;
         self.bounds.reset(offset, offset, offset);
-        Ok(())
+        // The markers of transactions that were open may lie before the new start.
+        producer_state::load(&upkeep)
     }
 
     /// Sets the log's clock forward, so that copied records keep their age.
@@ -835,6 +892,7 @@ impl Log {
         &self,
         offset: u64,
         level: Durability,
+        isolation: Isolation,
         waker: &Waker,
     ) -> Result<bool> {
         self.refresh()?;
@@ -850,6 +908,8 @@ impl Log {
             drop(self.writer.lock());
             self.bounds.end() > offset
         };
+        let is_written = is_written
+            && (isolation == Isolation::ReadUncommitted || self.bounds.poll_stable(offset, waker));
         self.ensure_healthy()?;
         if self.follower.is_some() {
             let is_readable = is_written
@@ -863,9 +923,19 @@ impl Log {
             return Ok(is_written);
         }
         match self.wait_durable(&records, Some(waker)) {
-            Err(_) if self.bounds.has_lost(&records) => self.poll_readable(offset, level, waker),
+            Err(_) if self.bounds.has_lost(&records) => {
+                self.poll_readable(offset, level, isolation, waker)
+            }
             result => result,
         }
+    }
+
+    /// Whether a read from `offset` on that has met transactions has to be repeated, because they
+    /// were not all in the index.
+    #[cold]
+    fn has_misjudged_transactions(&self, offset: u64) -> bool {
+        // A deletion removes aborted transactions from the index.
+        offset < self.bounds.start() || self.follower.is_some() && self.producer_state.begin_use()
     }
 
     /// Records before this offset may have replaced earlier ones, which compaction has removed.
@@ -1076,6 +1146,7 @@ impl Log {
         self.health.observe(Activity::Retention, &retained);
         let expiry = retained?;
         upkeep.store_time(CLOCK_STORE_INTERVAL);
+        producer_state::maintain(&mut upkeep)?;
 
         let idle = Some((last_used + IDLE_DELAY).saturating_sub(self.now()));
         let idle = idle.filter(|left| !left.is_zero());

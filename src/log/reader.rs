@@ -4,11 +4,12 @@ use crate::error::unless;
 use crate::log::segments::Extent;
 use crate::log::{Log, Revision};
 use crate::receipt::{Appended, Durability, Pending, Receipt};
-use crate::record::Records;
+use crate::record::{BatchRef, Isolation, Records};
 use crate::segment::{Frames, Segment};
 use crate::wait::Watermark;
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
+use std::cell::Cell;
 use std::sync::Arc;
 use std::task::{Wake, Waker};
 
@@ -20,6 +21,7 @@ pub(crate) struct LogReader {
     position: u64,
     until: u64,
     level: Durability,
+    isolation: Isolation,
     /// The count of truncations when the position was last known to be valid.
     pub(crate) truncations: u64,
     /// The files could not be read when the position was set, so `truncations` may be too low.
@@ -49,6 +51,7 @@ impl LogReader {
             position: from,
             until: u64::MAX,
             level,
+            isolation: Isolation::default(),
             truncations,
             seek_error,
             purges: None,
@@ -63,6 +66,10 @@ impl LogReader {
 
     pub(crate) fn level(self, level: Durability) -> Self {
         Self { level, ..self }
+    }
+
+    pub(crate) fn isolation(self, isolation: Isolation) -> Self {
+        Self { isolation, ..self }
     }
 
     pub(crate) fn reads(&self, log: &Arc<Log>) -> bool {
@@ -98,6 +105,7 @@ impl LogReader {
                 truncations: self.truncations,
             },
             level: self.level,
+            isolation: self.isolation,
             changes: Arc::default(),
         };
         Receipt::pending(Arc::new(readable), 0)
@@ -121,7 +129,8 @@ impl LogReader {
 
     /// Whether there is a record at the position. If not, registers `waker`.
     pub(crate) fn poll_readable(&self, waker: &Waker) -> Result<bool> {
-        self.log.poll_readable(self.position, self.level, waker)
+        self.log
+            .poll_readable(self.position, self.level, self.isolation, waker)
     }
 
     /// As [`Log::replaced_to`].
@@ -195,7 +204,10 @@ impl LogReader {
     pub(super) fn visible_end(&self) -> Result<u64> {
         let log = &*self.log;
         log.refresh()?;
-        let end = log.bounds.end().min(self.until);
+        let end = log
+            .bounds
+            .readable_end(Durability::Written, self.isolation)
+            .min(self.until);
         if self.level == Durability::Written {
             return Ok(end);
         }
@@ -206,7 +218,10 @@ impl LogReader {
             // The log was truncated meanwhile.
             return self.visible_end();
         }
-        Ok(log.bounds.durable().min(self.until))
+        Ok(log
+            .bounds
+            .readable_end(Durability::Durable, self.isolation)
+            .min(self.until))
     }
 
     fn read(&mut self) -> Result<Option<Records>> {
@@ -240,7 +255,7 @@ impl LogReader {
         }
         // This keeps truncations out. One may have run just before, so the end is read again.
         let truncations = log.bounds.truncations.read();
-        let end = end.min(log.bounds.visible_end(self.level));
+        let end = end.min(log.bounds.readable_end(self.level, self.isolation));
         let seek_error = self.seek_error.take();
         if let Some(truncated_to) = truncations.since(self.truncations)
             && truncated_to < self.position
@@ -271,13 +286,26 @@ impl LogReader {
         }
         let end = end.min(log_end);
         let mut purges = self.purges;
+        let has_transactions = Cell::new(false);
+        let is_aborted = |batch: BatchRef<'_>| {
+            self.isolation == Isolation::ReadCommitted && {
+                has_transactions.set(true);
+                log.producer_state.find_aborted(batch).is_some()
+            }
+        };
         while self.position < end {
             let is_new = cursor.is_none();
             let (segment, frames) = match &mut cursor {
                 Some(cursor) => cursor,
                 None => cursor.insert(self.open_cursor(&mut purges)?),
             };
-            match frames.records(segment, self.position..end, &log.id, &|_| false)? {
+            match frames.records(segment, self.position..end, &log.id, &is_aborted)? {
+                Some(_)
+                    if has_transactions.get() && log.has_misjudged_transactions(self.position) =>
+                {
+                    drop((kept, truncations));
+                    return self.read_once();
+                }
                 Some(records) => {
                     self.position = records.next_offset().unwrap_or(self.position);
                     if !records.is_empty() {
@@ -356,6 +384,7 @@ struct Readable {
     /// The records before the reader's position.
     passed: Appended,
     level: Durability,
+    isolation: Isolation,
     /// The log gets this waker instead of a task's, so that it can be unregistered.
     changes: Arc<Changes>,
 }
@@ -387,7 +416,7 @@ impl Pending<()> for Readable {
     fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<()>> {
         let (log, position) = (&self.log, self.passed.next_offset);
         self.changes.wait_until(waker, |waker| {
-            let is_readable = log.poll_readable(position, self.level, waker)?;
+            let is_readable = log.poll_readable(position, self.level, self.isolation, waker)?;
             // If a reader waited beyond the end, it would skip the records that fill the gap.
             Ok(is_readable || position > log.bounds.end() || log.bounds.has_lost(&self.passed))
         })

@@ -11,7 +11,7 @@ use crate::log::recovery::Plan;
 use crate::log::state::StateFile;
 use crate::log::{Log, LogReader, Shared, SharedOptions};
 use crate::receipt::Durability;
-use crate::record::{BatchRef, FRAME_LEN, TopicPartition, empty_batch};
+use crate::record::{BatchRef, FRAME_LEN, Isolation, TopicPartition, empty_batch};
 use crate::schedule::{self, Maintenance};
 use crate::segment::{Damage, Frames, HEADER_LEN, Name, Segment, TrailingBytes};
 use crate::settings::TopicOptions;
@@ -87,6 +87,7 @@ pub(crate) fn repair(
         directory: to,
         segment: None,
         is_full: true,
+        has_producers: false,
     };
     let mut survey = Survey {
         end: sound_end(&log)?,
@@ -135,6 +136,7 @@ fn damage_without_loss(log: &Arc<Log>) -> Result<Option<Damage>> {
         LogReader::new(log, at)
             .until(at.saturating_add(1))
             .level(Durability::Written)
+            .isolation(Isolation::ReadUncommitted)
             .next()?
             .err()
     };
@@ -341,7 +343,7 @@ impl Survey<'_> {
                 // The copy has some of these offsets already, from a file of another backup.
                 continue;
             }
-            // Compressed records are as good as others.
+            // A batch whose codec is not built in counts as good, because its checksum is.
             if frames
                 .decode(&no_topic)
                 .is_err_and(|error| error.kind() == ErrorKind::Corrupt)
@@ -508,10 +510,13 @@ struct Copy {
     segment: Option<Arc<Segment>>,
     /// The next batch begins a new file.
     is_full: bool,
+    /// A batch has a producer id.
+    has_producers: bool,
 }
 
 impl Copy {
     fn append(&mut self, base_offset: u64, time: u32, framed: &mut [u8]) -> Result<()> {
+        self.has_producers |= BatchRef::framed(framed).producer().is_some();
         if self.is_full {
             if let Some(last) = &self.segment {
                 last.sync(&*self.directory)?;
@@ -556,7 +561,8 @@ impl Copy {
         }
         let mut state = StateFile::read(self.directory.clone())?;
         state.commit(&*state.open()?, |state| {
-            (state.log_start, state.last_cut) = (log_start, end)
+            (state.log_start, state.last_cut) = (log_start, end);
+            state.has_producers = self.has_producers;
         })?;
         self.directory.remove(&UNFINISHED.to_string())?;
         self.directory.sync()

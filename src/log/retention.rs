@@ -3,6 +3,7 @@
 use crate::log::segments::SegmentFacts;
 use crate::log::upkeep::UpkeepGuard;
 use crate::log::{Cleanup, Log, SYNC_DELAY};
+
 use crate::settings::Retention;
 use crate::{ErrorKind, Result};
 use std::time::Duration;
@@ -55,7 +56,10 @@ pub(super) fn apply(upkeep: &mut UpkeepGuard<'_>) -> Result<Option<Duration>> {
     let oldest = first_facts(log, &bases[count..]);
     Ok(retention.age().zip(oldest).map(|(age, oldest)| {
         let expires = Duration::from_secs(u64::from(oldest.last_append) + 1).saturating_add(age);
-        expires.saturating_sub(Duration::from_secs(now.into()))
+        // It has expired already if an open transaction keeps it.
+        expires
+            .saturating_sub(Duration::from_secs(now.into()))
+            .max(SYNC_DELAY)
     }))
 }
 
@@ -75,7 +79,8 @@ pub(crate) fn expired_before(log: &Log, retention: Retention) -> Result<u64> {
         .max(log.bounds.start()))
 }
 
-/// Applies [`expired`] to the segments with these base offsets.
+/// Applies [`expired`] to the segments with these base offsets. The records of an open transaction
+/// stay, because no reader of committed records could have read them yet.
 fn count_expired(log: &Log, retention: Retention, bases: &[u64]) -> usize {
     let active = log.writer.lock().active().cloned();
     let bytes = |base_offset: u64| match &active {
@@ -90,7 +95,13 @@ fn count_expired(log: &Log, retention: Retention, bases: &[u64]) -> usize {
             ..first_facts(log, &bases[index..])?
         })
     };
-    expired(retention, log.time(), (0..bases.len()).map_while(facts))
+    let stable_count = match log.bounds.held_back_from() {
+        Some(stable) => bases
+            .partition_point(|base| *base <= stable)
+            .saturating_sub(1),
+        None => bases.len(),
+    };
+    expired(retention, log.time(), (0..bases.len()).map_while(facts)).min(stable_count)
 }
 
 /// The facts of the first of these segments. A damaged one gets the age of the next intact one.

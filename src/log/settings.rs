@@ -3,7 +3,8 @@
 use crate::error::Reason;
 use crate::receipt::Durability;
 use crate::record::{
-    Batch, BatchRules, FRAME_LEN, SealedBatch, Timestamp, TimestampSource, TopicPartition,
+    Batch, BatchRules, Compression, FRAME_LEN, SealedBatch, Timestamp, TimestampSource,
+    TopicPartition,
 };
 use crate::settings::{Compaction, TopicOptions};
 use crate::{Error, Result};
@@ -124,6 +125,24 @@ impl LiveSettings {
             now,
         };
         SealedBatch::from_client(bytes, &rules)
+    }
+
+    /// Checks a batch of this process for the log `id`, and returns a complete copy of it. The limit
+    /// applies before the compression, so that no caller has to guess whether a record fits.
+    pub(crate) fn seal_batch(
+        &self,
+        id: &TopicPartition,
+        batch: &mut Batch,
+        compression: Compression,
+        now: Timestamp,
+    ) -> Result<SealedBatch> {
+        self.validate(id, batch)?;
+        batch.finish(now, self.timestamps())?;
+        let sealed = SealedBatch::from_batch(batch);
+        match compression {
+            Compression::None => Ok(sealed),
+            _ => sealed.compress(compression),
+        }
     }
 
     #[cold]

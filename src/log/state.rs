@@ -30,6 +30,8 @@ const NUMBERS: usize = 8;
 const NONE: u64 = u64::MAX;
 /// Holds `last_cut_is_loss` beside `last_cut`, which has 63 bits.
 const LOSS_BIT: u64 = 1 << 63;
+/// Holds `has_producers` beside `compacted_to`.
+const PRODUCERS_BIT: u64 = 1 << 63;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct State {
@@ -55,6 +57,8 @@ pub(crate) struct State {
     pub(crate) purge_since: u32,
     /// Counts how often tombstones were removed.
     pub(crate) purges: u32,
+    /// The log may have batches with a producer id, so opening it includes a replay.
+    pub(crate) has_producers: bool,
 }
 
 /// Up to where the log was synced, and when.
@@ -294,7 +298,7 @@ impl State {
             cut_at,
             self.truncations,
             self.last_cut | if self.last_cut_is_loss { LOSS_BIT } else { 0 },
-            self.compacted_to,
+            self.compacted_to | if self.has_producers { PRODUCERS_BIT } else { 0 },
             self.purge_to,
             purges,
         ]
@@ -321,10 +325,11 @@ impl State {
             truncations,
             last_cut: last_cut & !LOSS_BIT,
             last_cut_is_loss: last_cut & LOSS_BIT != 0,
-            compacted_to,
+            compacted_to: compacted_to & !PRODUCERS_BIT,
             purge_to,
             purge_since,
             purges,
+            has_producers: compacted_to & PRODUCERS_BIT != 0,
         }
     }
 }

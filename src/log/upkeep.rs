@@ -8,6 +8,7 @@ use crate::log::Log;
 use crate::log::bounds::Truncations;
 use crate::log::compaction::CompactionTimer;
 use crate::log::lag::LagTracker;
+use crate::log::producer_state;
 use crate::log::recovery::{Plan, RecoveryReport};
 use crate::log::segments::Slot;
 use crate::log::state::{State, StateFile};
@@ -280,6 +281,7 @@ impl<'a> UpkeepGuard<'a> {
         let log = self.log;
         self.commit_state(|state| state.log_start = start)?;
         let old_start = log.bounds.advance_start(start);
+        log.producer_state.note_deletion(start);
         if let Some(on_deletion) = log.shared.on_deletion.get() {
             on_deletion(&log.id, old_start..start);
         }
@@ -290,6 +292,7 @@ impl<'a> UpkeepGuard<'a> {
     pub(super) fn delete_before(&mut self, before: u64) -> Result<()> {
         let before = before.min(self.log.bounds.durable());
         if before > self.state.get().log_start {
+            producer_state::save_before_deletion(self, before)?;
             self.move_start(before)?;
         }
         let deleted = self.log.segments.take_before(before);
@@ -460,6 +463,7 @@ impl<'a> UpkeepGuard<'a> {
         self.report = plan.report(durable, end);
         self.damage = plan.damage.take();
         self.may_end_early = plan.may_end_early;
+        producer_state::load(self)?;
         last.map_or(Ok(()), |last| writer.resume_clock(last, log.now()))
     }
 }

@@ -8,22 +8,24 @@ mod options;
 mod reader;
 mod routed;
 
+pub(crate) use crate::record::Condition;
 pub use options::PartitionOptions;
 pub use reader::Reader;
+pub(crate) use routed::Route;
 #[cfg(feature = "cluster")]
 pub(crate) use routed::{AtEnd, REFRESH_TIMEOUT, REPLICA_LEVEL};
-pub(crate) use routed::{Condition, Route};
 
 use crate::disk::{Directory, RealDirectory};
 use crate::error::unless;
 use crate::health::{Activity, Health, Monitor};
 use crate::log::{
-    FetchLimits, Fetched, LiveSettings, Log, OffsetQuery, Offsets, RecoveryReport, Shared,
-    UnreportedErrors, belongs_to_annals, is_internal_name, lookup, repair,
+    FetchLimits, Fetched, LiveSettings, Log, OffsetQuery, Offsets, ProducerDescription,
+    RecoveryReport, Shared, UnreportedErrors, belongs_to_annals, is_internal_name, lookup, repair,
 };
 use crate::receipt::{Appended, Durability, DurableLog, Receipt, Refused, Stored};
 use crate::record::{
-    AsRecord, Batch, Record, RecordRef, Records, SealedBatch, Timestamp, TopicPartition,
+    AsRecord, Batch, Compression, Isolation, Record, RecordRef, Records, SealedBatch, Timestamp,
+    TopicPartition,
 };
 use crate::replication::Done;
 use crate::segment::Damage;
@@ -415,10 +417,7 @@ impl Partition {
     /// `Closed` if the partition was closed, `Poisoned` if a write has failed. `Io` if a sync or a
     /// read fails.
     pub fn poll_readable(&self, offset: u64, level: Durability, waker: &Waker) -> Result<bool> {
-        match &self.0 {
-            Target::Local(log) => log.poll_readable(offset, level, waker),
-            Target::Routed(routed) => routed.poll_readable(offset, waker),
-        }
+        self.poll_isolated(offset, level, Isolation::ReadCommitted, waker)
     }
 
     /// The offset of the first record that is not deleted.
@@ -461,6 +460,24 @@ impl Partition {
         match &self.0 {
             Target::Local(log) => refreshed(log).bounds.end(),
             Target::Routed(routed) => routed.refresh().end,
+        }
+    }
+
+    /// The offset of the first open transaction, or else the end of the log.
+    ///
+    /// Readers of committed records stop there: see [`Isolation`].
+    ///
+    #[doc = example!(abc)]
+    /// assert_eq!(log.last_stable_offset(), log.log_end_offset()); // no transaction is open
+    #[doc = example!(end)]
+    #[doc(alias = "LSO")]
+    pub fn last_stable_offset(&self) -> u64 {
+        match &self.0 {
+            Target::Local(log) => refreshed(log).bounds.stable_end(Durability::Written),
+            Target::Routed(routed) => {
+                routed.refresh();
+                routed.readable_end(Isolation::ReadCommitted)
+            }
         }
     }
 
@@ -821,9 +838,8 @@ impl Partition {
     ) -> Receipt {
         let receipt = match &self.0 {
             Target::Local(log) => {
-                let stored = with_room(log, || {
-                    log.try_append_sealed(&mut batch, condition.expected_end())
-                });
+                let stored = with_room(log, || log.try_append_sealed(&mut batch, condition));
+                log.bounds.wake_stable();
                 stored.map(|records| appended(log, durability, records))
             }
             Target::Routed(routed) => routed.append_sealed(batch, condition),
@@ -855,6 +871,31 @@ impl Partition {
             Target::Local(log) => Receipt::done(log.offsets(query, level)),
             Target::Routed(routed) => routed.offsets(query),
         }
+    }
+
+    /// Like [`Partition::poll_readable`], for a reader with this `isolation`.
+    pub(crate) fn poll_isolated(
+        &self,
+        offset: u64,
+        level: Durability,
+        isolation: Isolation,
+        waker: &Waker,
+    ) -> Result<bool> {
+        match &self.0 {
+            Target::Local(log) => log.poll_readable(offset, level, isolation, waker),
+            Target::Routed(routed) => routed.poll_readable(offset, isolation, waker),
+        }
+    }
+
+    /// The idempotent and transactional producers that the partition remembers, by their ids.
+    ///
+    /// # Errors
+    /// `Unavailable` on a broker without a replica.
+    pub(crate) fn producers(&self) -> Result<Vec<ProducerDescription>> {
+        self.with_files(|log| {
+            log.refresh()?;
+            Ok(log.producer_state.describe())
+        })
     }
 }
 
@@ -1100,6 +1141,31 @@ impl Partition {
         self.own_log(STORES_LATER)?.try_append(batch, expected_end)
     }
 
+    /// Like [`Partition::try_store`], and compresses the batch.
+    pub(crate) fn try_store_compressed(
+        &self,
+        batch: &mut Batch,
+        compression: Compression,
+    ) -> Result<Option<Appended>> {
+        let mut sealed = self.seal_batch(batch, compression)?;
+        let appended = self
+            .own_log(STORES_LATER)?
+            .try_append_sealed(&mut sealed, Condition::None)?;
+        Ok(appended.inspect(|_| batch.clear()))
+    }
+
+    /// Checks a batch against the settings, and returns a complete copy of it.
+    pub(crate) fn seal_batch(
+        &self,
+        batch: &mut Batch,
+        compression: Compression,
+    ) -> Result<SealedBatch> {
+        self.shared().check_writable()?;
+        let now = self.shared().schedule.clock.timestamp();
+        self.live_settings()
+            .seal_batch(self.id(), batch, compression, now)
+    }
+
     /// As [`Log::make_room`].
     #[cold]
     pub(crate) fn make_room(&self) -> Result<()> {
@@ -1108,10 +1174,15 @@ impl Partition {
 
     /// Sends a batch of a [replicated](Self::is_replicated) partition to its leader, and empties
     /// it. `done` hears where it was stored. After an error the batch is unchanged.
-    pub(crate) fn send(&self, batch: &mut Batch, done: Arc<dyn Done>) -> Result<()> {
+    pub(crate) fn send(
+        &self,
+        batch: &mut Batch,
+        compression: Compression,
+        done: Arc<dyn Done>,
+    ) -> Result<()> {
         match &self.0 {
             Target::Local(_) => unreachable!("a local log has no leader"),
-            Target::Routed(routed) => routed.send(batch, Condition::None, done),
+            Target::Routed(routed) => routed.send(batch, compression, Condition::None, done),
         }
     }
 
@@ -1192,7 +1263,9 @@ impl Partition {
     pub(crate) fn may_lack_records(&self) -> bool {
         match &self.0 {
             Target::Local(log) => {
-                log.open_batch_count.load(Ordering::SeqCst) > 0 || log.refuses_writes()
+                log.open_batch_count.load(Ordering::SeqCst) > 0
+                    || log.refuses_writes()
+                    || log.bounds.held_back_from().is_some()
             }
             Target::Routed(_) => true,
         }
@@ -1237,6 +1310,12 @@ impl Partition {
             }
             Target::Routed(routed) => routed.known(),
         }
+    }
+
+    /// Where an open transaction stops readers of committed records, as far as this process knows.
+    pub(crate) fn held_back_from(&self) -> Option<u64> {
+        self.with_files(|log| Ok(log.bounds.held_back_from()))
+            .ok()?
     }
 
     /// Brings the known offsets of these partitions up to date, as [`Partition::log_end_offset`]

@@ -5,7 +5,7 @@ use crate::error::unless;
 use crate::log::reader::{Changes, has_failed};
 use crate::log::{FetchLimits, Fetched, Log, LogReader, OffsetQuery, Offsets, Revision};
 use crate::receipt::{Durability, Pending, Receipt};
-use crate::record::{BATCH_HEADER_LEN, BatchRef, Records, RecordsBuilder};
+use crate::record::{BATCH_HEADER_LEN, BatchRef, Isolation, Records, RecordsBuilder};
 use crate::{ErrorKind, Result};
 use std::sync::Arc;
 use std::task::Waker;
@@ -57,6 +57,7 @@ impl Reader {
             partition: partition.clone(),
             position: from,
             until: u64::MAX,
+            isolation: Isolation::default(),
             local: None,
             fetch: None,
             replaced_to: 0,
@@ -98,6 +99,27 @@ impl Reader {
             Source::Log(reader) => Source::Log(reader.level(level)),
             // A cluster shows only durable records.
             routed => routed,
+        })
+    }
+
+    /// Whether this reader returns records of transactions that are open or aborted.
+    ///
+    /// The default is [`Isolation::ReadCommitted`].
+    ///
+    #[doc = example!(abc)]
+    /// let mut reader = log.read(0).isolation(Isolation::ReadUncommitted);
+    /// assert_eq!(reader.next().unwrap()?.len(), 3);
+    #[doc = example!(end)]
+    #[must_use]
+    pub fn isolation(self, isolation: Isolation) -> Self {
+        Self(match self.0 {
+            Source::Log(reader) => Source::Log(reader.isolation(isolation)),
+            Source::Routed(mut reader) => {
+                reader.isolation = isolation;
+                reader.local = None;
+                reader.fetch = None;
+                Source::Routed(reader)
+            }
         })
     }
 
@@ -276,6 +298,7 @@ struct RoutedReader {
     /// The offset that is read next.
     position: u64,
     until: u64,
+    isolation: Isolation,
     /// The reader of the replica, if the last read has used it. It is at `position`.
     local: Option<LogReader>,
     /// The fetch for `position`, while it is in flight or its batches were not taken.
@@ -335,16 +358,22 @@ impl RoutedReader {
     }
 
     fn read_replica(&mut self, log: &Arc<Log>) -> Result<Step> {
-        let end = log.bounds.end();
-        if self.position >= end && !self.partition.is_at_end(self.position, end) {
+        let withheld = log.bounds.readable_end(REPLICA_LEVEL, self.isolation)..log.bounds.end();
+        if !self
+            .partition
+            .can_serve(self.position, self.isolation, withheld)
+        {
             // The replica is behind, or the position is beyond the end of the log.
             return Ok(Step::Fetch);
         }
         self.fetch = None;
         // A reader that has failed, or belongs to an earlier replica, is not used again.
         let kept = self.local.take().filter(|reader| reader.reads(log));
-        let mut reader =
-            kept.unwrap_or_else(|| LogReader::new(log, self.position).level(REPLICA_LEVEL));
+        let mut reader = kept.unwrap_or_else(|| {
+            LogReader::new(log, self.position)
+                .level(REPLICA_LEVEL)
+                .isolation(self.isolation)
+        });
         let records = reader.next_before(self.until)?;
         let has_moved = self.position != reader.next_offset();
         self.position = reader.next_offset();
@@ -359,13 +388,16 @@ impl RoutedReader {
     fn read_leader(&mut self, at_end: AtEnd) -> Result<Step> {
         self.local = None;
         let fetch = self.fetch.take().unwrap_or_else(|| {
-            let limits = FetchLimits::about(FETCH_BYTES);
+            let limits = FetchLimits {
+                isolation: self.isolation,
+                ..FetchLimits::about(FETCH_BYTES)
+            };
             self.partition
                 .fetch_from_leader(self.position, limits, at_end)
         });
         if at_end == AtEnd::Return {
             let fetched = self.partition.block_on(&fetch)?;
-            if fetched.batches.is_empty() && self.position == fetched.log_end {
+            if fetched.batches.is_empty() && self.position >= fetched.readable_end(self.isolation) {
                 return Ok(Step::End);
             }
             return self.decode(&fetched).map(Step::Records);
@@ -398,7 +430,13 @@ impl RoutedReader {
                         "the leader has sent no good batch for offset {end}"
                     )
                 });
-            let batch = match batch.and_then(|batch| builder.push(batch).map(|()| batch)) {
+            let added = batch.and_then(|batch| {
+                if !fetched.aborted.iter().any(|aborted| aborted.has(batch)) {
+                    builder.push(batch)?;
+                }
+                Ok(batch)
+            });
+            let batch = match added {
                 Ok(batch) => batch,
                 Err(error) if end == self.position => return Err(error.at(id)),
                 Err(_) => break,
@@ -417,7 +455,9 @@ impl RoutedReader {
         match &self.fetch {
             // The next read returns an error of the fetch.
             Some(fetch) => Ok(!matches!(fetch.finish(Some(waker)), Ok(None))),
-            None => self.partition.poll_readable(self.position, waker),
+            None => self
+                .partition
+                .poll_readable(self.position, self.isolation, waker),
         }
     }
 
@@ -429,6 +469,7 @@ impl RoutedReader {
         let readable = Readable {
             partition: self.partition.clone(),
             position: self.position,
+            isolation: self.isolation,
             ends: may_be_beyond.then(|| self.partition.offsets(OffsetQuery::Ends)),
             changes: Arc::default(),
         };
@@ -440,6 +481,7 @@ impl RoutedReader {
 struct Readable {
     partition: Arc<Routed>,
     position: u64,
+    isolation: Isolation,
     /// Tells whether the position is beyond the end of the log, if that was not known.
     ends: Option<Receipt<Offsets>>,
     /// The partition gets this waker instead of a task's, so that it can be unregistered.
@@ -455,7 +497,10 @@ impl Pending<()> for Readable {
                 Some(_) => {}
             }
         }
-        let poll = |waker: &Waker| self.partition.poll_readable(self.position, waker);
+        let poll = |waker: &Waker| {
+            self.partition
+                .poll_readable(self.position, self.isolation, waker)
+        };
         self.changes.wait_until(waker, poll)
     }
 }

@@ -13,7 +13,7 @@ use crate::log::{
     FetchLimits, Fetched, LiveSettings, Log, OffsetQuery, Offsets, Shared, UnreportedErrors,
 };
 use crate::receipt::{Durability, FirstError, Pending, Receipt};
-use crate::record::{Batch, SealedBatch, TopicPartition};
+use crate::record::{Batch, Compression, Condition, Isolation, SealedBatch, TopicPartition};
 use crate::replication::{Done, Waiting};
 use crate::settings::TopicOptions;
 use crate::{Error, ErrorKind, Result};
@@ -32,23 +32,6 @@ pub(crate) const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// A replica has only records that are on the disks of a majority. So it is read at this level,
 /// which never waits for its own disk.
 pub(crate) const REPLICA_LEVEL: Durability = Durability::Written;
-
-/// When an append may be stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Condition {
-    None,
-    /// The log has to end at this offset.
-    EndsAt(u64),
-}
-
-impl Condition {
-    pub(crate) fn expected_end(self) -> Option<u64> {
-        match self {
-            Self::None => None,
-            Self::EndsAt(end) => Some(end),
-        }
-    }
-}
 
 /// Whether a fetch at the end of the log waits for records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -107,8 +90,11 @@ pub(crate) struct Routed {
     /// The highest start and end that any replica or response has shown.
     start: AtomicU64,
     end: AtomicU64,
+    /// The same for the end of the records that no open transaction holds back.
+    stable_end: AtomicU64,
     /// Without a replica: the fetch that wakes the callers of [`Routed::poll_readable`].
-    watch: Mutex<Option<Receipt<Fetched>>>,
+    /// There is one for each [`Isolation`].
+    watch: Mutex<[Option<Receipt<Fetched>>; 2]>,
     route: Arc<dyn Route>,
 }
 
@@ -127,6 +113,7 @@ impl Routed {
             unreported: UnreportedErrors::default(),
             start: AtomicU64::new(0),
             end: AtomicU64::new(0),
+            stable_end: AtomicU64::new(0),
             watch: Mutex::default(),
             route,
             id,
@@ -162,14 +149,16 @@ impl Routed {
     pub(super) fn send(
         self: &Arc<Self>,
         batch: &mut Batch,
+        compression: Compression,
         condition: Condition,
         done: Arc<dyn Done>,
     ) -> Result<()> {
         self.shared.check_writable()?;
-        self.settings.validate(&self.id, batch)?;
         let now = self.shared.schedule.clock.timestamp();
-        batch.finish(now, self.settings.timestamps())?;
-        self.send_sealed(SealedBatch::from_batch(batch), condition, done)?;
+        let sealed = self
+            .settings
+            .seal_batch(&self.id, batch, compression, now)?;
+        self.send_sealed(sealed, condition, done)?;
         batch.clear();
         Ok(())
     }
@@ -210,7 +199,7 @@ impl Routed {
         };
         let waiting = Waiting::new(self.id.partition, first_error);
         self.wait_for_room(ROOM_TIMEOUT)?;
-        self.send(batch, condition, waiting.clone())?;
+        self.send(batch, Compression::None, condition, waiting.clone())?;
         Ok(Receipt::pending(waiting, 0))
     }
 
@@ -238,6 +227,23 @@ impl Routed {
         // In this order, so that the start is never seen beyond the end.
         self.end.fetch_max(offsets.end, Ordering::AcqRel);
         self.start.fetch_max(offsets.start, Ordering::AcqRel);
+    }
+
+    /// Notes what a replica or the leader has said.
+    fn note_bounds(&self, offsets: Range<u64>, stable_end: u64) {
+        self.note(offsets);
+        self.stable_end.fetch_max(stable_end, Ordering::AcqRel);
+    }
+
+    /// The end of the records that a reader may get, as far as it was noted.
+    pub(super) fn readable_end(&self, isolation: Isolation) -> u64 {
+        match isolation {
+            Isolation::ReadCommitted => self
+                .stable_end
+                .load(Ordering::Acquire)
+                .max(self.noted().start),
+            Isolation::ReadUncommitted => self.noted().end,
+        }
     }
 
     /// The offsets of the log as of the last response or call of [`Routed::replica`].
@@ -280,7 +286,7 @@ impl Routed {
             Duration::ZERO
         };
         let offsets = query?.wait_timeout(timeout).ok()??;
-        self.note(offsets.log_start..offsets.log_end);
+        self.note_bounds(offsets.log_start..offsets.log_end, offsets.stable_end);
         Some(offsets)
     }
 
@@ -291,7 +297,7 @@ impl Routed {
         }
         let partition = self.clone();
         and_then(self.route.offsets(query), move |offsets| {
-            partition.note(offsets.log_start..offsets.log_end);
+            partition.note_bounds(offsets.log_start..offsets.log_end, offsets.stable_end);
             Ok(offsets)
         })
     }
@@ -334,7 +340,8 @@ impl Routed {
         self.ensure_open()?;
         let replica = self.route.replica()?;
         if let Some(log) = &replica {
-            self.note(log.bounds.start()..log.bounds.end());
+            let stable_end = log.bounds.stable_end(REPLICA_LEVEL);
+            self.note_bounds(log.bounds.start()..log.bounds.end(), stable_end);
         }
         Ok(replica)
     }
@@ -384,7 +391,11 @@ impl Routed {
         let local = self.with_replica(|log| log.fetch(from, FetchLimits { level, ..limits }));
         match local {
             Ok(Some(fetched))
-                if from < fetched.log_end || self.is_at_end(from, fetched.log_end) =>
+                if self.can_serve(
+                    from,
+                    limits.isolation,
+                    fetched.readable_end(limits.isolation)..fetched.log_end,
+                ) =>
             {
                 Receipt::done(self.within_log(from, fetched))
             }
@@ -393,9 +404,17 @@ impl Routed {
         }
     }
 
-    /// Whether `offset` is the end of the replica, and no later record is known.
-    pub(super) fn is_at_end(&self, offset: u64, replica_end: u64) -> bool {
-        offset == replica_end && self.noted().end <= offset
+    /// Whether a replica can serve a read at `offset`: it has that record, or no reader is known to
+    /// get it yet. The replica's log ends with the offsets `withheld`, which it does not return.
+    pub(super) fn can_serve(
+        &self,
+        offset: u64,
+        isolation: Isolation,
+        withheld: Range<u64>,
+    ) -> bool {
+        let is_at_end = offset == withheld.end && self.noted().end <= offset;
+        let is_withheld = withheld.contains(&offset) && self.readable_end(isolation) <= offset;
+        offset < withheld.start || is_withheld || is_at_end
     }
 
     /// # Errors
@@ -413,24 +432,34 @@ impl Routed {
     }
 
     fn within_log(&self, from: u64, fetched: Fetched) -> Result<Fetched> {
-        self.note(fetched.log_start..fetched.log_end);
+        self.note_bounds(fetched.log_start..fetched.log_end, fetched.stable_end);
         fetched.ensure_within(from, fetched.log_end)?;
         Ok(fetched)
     }
 
     /// Whether the log has a record at `offset` or later. If that is not known, registers `waker`.
-    pub(super) fn poll_readable(&self, offset: u64, waker: &Waker) -> Result<bool> {
+    pub(super) fn poll_readable(
+        &self,
+        offset: u64,
+        isolation: Isolation,
+        waker: &Waker,
+    ) -> Result<bool> {
         let poll = |log: &Arc<Log>| {
-            Ok(offset < self.noted().end || log.poll_readable(offset, REPLICA_LEVEL, waker)?)
+            Ok(offset < self.readable_end(isolation)
+                || log.poll_readable(offset, REPLICA_LEVEL, isolation, waker)?)
         };
         if let Some(is_readable) = self.with_replica(poll)? {
             return Ok(is_readable);
         }
-        let mut watch = self.watch.lock();
-        while offset >= self.noted().end {
+        let watch = &mut self.watch.lock()[isolation as usize];
+        let limits = FetchLimits {
+            isolation,
+            ..FetchLimits::NOTHING
+        };
+        while offset >= self.readable_end(isolation) {
             let fetch = watch.get_or_insert_with(|| {
                 self.route
-                    .fetch(self.noted().end, FetchLimits::NOTHING, AtEnd::Wait)
+                    .fetch(self.readable_end(isolation), limits, AtEnd::Wait)
             });
             let Some(result) = fetch.finish(Some(waker)).transpose() else {
                 return Ok(false);
@@ -438,7 +467,9 @@ impl Routed {
             // Only a finished fetch is dropped, so all wakers on it have been called.
             *watch = None;
             match result {
-                Ok(fetched) => self.note(fetched.log_start..fetched.log_end),
+                Ok(fetched) => {
+                    self.note_bounds(fetched.log_start..fetched.log_end, fetched.stable_end)
+                }
                 Err(error) if error.kind() == ErrorKind::Unavailable => {}
                 Err(error) => return Err(error),
             }

@@ -644,8 +644,16 @@ impl<'a> BatchRef<'a> {
         })
     }
 
+    /// The id of the producer, if the batch has records of a transaction.
+    pub(crate) fn transactional_producer(&self) -> Option<i64> {
+        let has_records = self.is_transactional() && !self.is_control();
+        self.producer()
+            .filter(|_| has_records)
+            .map(|producer| producer.id)
+    }
+
     /// The marker in this batch. `None`: it is no control batch, or one of another kind.
-    #[allow(dead_code, reason = "the log will use it")]
+
     pub(crate) fn marker(&self) -> Option<Marker> {
         if !self.is_control() {
             return None;

@@ -20,7 +20,7 @@ pub use crate::clock::Timestamp;
 pub use batch::Batch;
 #[cfg(feature = "cluster")]
 pub(crate) use batch::place;
-#[allow(unused_imports, reason = "the log will use them")]
+
 pub(crate) use batch::{
     BATCH_HEADER_LEN, BatchMark, BatchProducer, BatchRef, Chain, FRAME_ALIGN, FRAME_LEN,
     empty_batch,
@@ -31,9 +31,9 @@ pub use compression::Compression;
 pub(crate) use decode::Entry;
 pub(crate) use owned::record_accessors;
 pub use owned::{OwnedRecord, OwnedRecordIter};
-pub(crate) use sealed::{BatchRules, SealedBatch};
+pub(crate) use sealed::{BatchRules, Condition, SealedBatch};
 pub use transaction::Isolation;
-#[allow(unused_imports, reason = "the log will use them")]
+
 pub(crate) use transaction::{AbortedTransaction, Marker, Outcome};
 
 use crate::Result;

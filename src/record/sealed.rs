@@ -1,8 +1,5 @@
 //! A complete batch on its way into a log, and the checks of a batch that a Kafka client has sent.
-#![allow(
-    dead_code,
-    reason = "the Kafka server and the transactions will use it"
-)]
+#![allow(dead_code, reason = "only servers and transactions use all of it")]
 
 use super::batch::{
     APPEND_TIME, ATTRIBUTES, BASE_SEQUENCE, BATCH_HEADER_LEN, BatchProducer, BatchRef, CONTROL,
@@ -26,6 +23,33 @@ pub(crate) struct BatchRules {
     pub(crate) timestamps: TimestampSource,
     /// The time of day.
     pub(crate) now: Timestamp,
+}
+
+/// What has to be true for an append to take place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Condition {
+    None,
+    /// The log ends at this offset.
+    EndsAt(u64),
+    /// The producer's transaction with this number has not ended in the partition. Each batch of a
+    /// transaction needs this condition.
+    InTransaction(u32),
+}
+
+impl Condition {
+    pub(crate) fn transaction(self) -> Option<u32> {
+        match self {
+            Self::InTransaction(number) => Some(number),
+            Self::None | Self::EndsAt(_) => None,
+        }
+    }
+
+    pub(crate) fn expected_end(self) -> Option<u64> {
+        match self {
+            Self::EndsAt(end) => Some(end),
+            Self::None | Self::InTransaction(_) => None,
+        }
+    }
 }
 
 /// One batch that is complete except for its offset and leader epoch.

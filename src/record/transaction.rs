@@ -1,7 +1,5 @@
 //! What batches say about transactions, and what readers need to know about them.
 
-#![allow(dead_code, reason = "the log will use it")]
-
 use super::batch::BatchRef;
 use std::ops::Range;
 
@@ -51,8 +49,7 @@ pub(crate) struct AbortedTransaction {
 impl AbortedTransaction {
     /// Whether `batch` has records of this transaction.
     pub(crate) fn has(&self, batch: BatchRef<'_>) -> bool {
-        batch.is_transactional()
-            && batch.producer().map(|producer| producer.id) == Some(self.producer_id)
+        batch.transactional_producer() == Some(self.producer_id)
             && self.offsets.contains(&batch.base_offset())
     }
 }

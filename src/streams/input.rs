@@ -377,7 +377,7 @@ impl Input {
 
         // Check this before reading the end offset, so that a concurrent append is not missed.
         self.lacks_records = self.log.may_lack_records();
-        self.end = self.log.log_end_offset();
+        self.end = self.log.last_stable_offset();
         self.has_read = false;
         self.update_revision()
     }
@@ -644,7 +644,7 @@ impl Inputs {
     /// afterwards.
     pub(super) fn note_ends(&mut self) {
         for input in &mut self.0 {
-            input.end_before_outlook = input.log.log_end_offset();
+            input.end_before_outlook = input.log.last_stable_offset();
         }
     }
 

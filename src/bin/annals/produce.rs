@@ -96,6 +96,10 @@ pub struct Options {
     #[arg(long, value_name = "LEVEL")]
     durability: Option<Level>,
 
+    /// Compress each batch with this codec: none, gzip, snappy, lz4 or zstd.
+    #[arg(short = 'z', long, value_name = "CODEC", default_value_t)]
+    compression: annals::Compression,
+
     /// Append at most this many lines together, 1 to 100000.
     #[arg(long, value_name = "N", default_value_t = 1_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=100_000))]
@@ -131,7 +135,10 @@ pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome
     if let Some(number) = options.partition {
         topic.partition(number).map_err(missing(NO_PARTITION))?;
     }
-    let mut producer = broker.producer().linger(LINGER);
+    let mut producer = broker
+        .producer()
+        .linger(LINGER)
+        .compression(options.compression);
     if let Some(level) = options.durability {
         producer = producer.durability(level.into());
     }

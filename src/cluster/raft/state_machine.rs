@@ -75,6 +75,7 @@ pub(crate) fn initial_state(broker: &Broker, shard: u32) -> Result<State> {
                 start,
                 end,
                 last_batch,
+                producers: log.0.producer_state.producers(),
             };
             state.shard.logs.insert((id, partition), row);
             // Joining brokers get these topics with the first snapshot of the catalog.
@@ -336,8 +337,11 @@ impl StateMachine {
         let is_own = sender.node == self.proposals.node();
         let mut outcomes = Vec::with_capacity(commands.len());
         for command in &commands {
+            let old_end = inner.state.shard.end_before(command);
             let outcome = inner.state.apply(command, sender.node);
             match &outcome {
+                // The batch is a duplicate, and the log has it already.
+                Ok(offsets) if old_end.is_some_and(|end| offsets.start < end) => {}
                 Ok(offsets) => {
                     self.apply_to_broker(inner, broker, command, is_own, offsets.start, index)?
                 }
@@ -395,6 +399,17 @@ impl StateMachine {
                         log.delete_records(*before)
                     })
                     .map(drop);
+            }
+            Command::ForgetProducers {
+                topic_id,
+                partition,
+                before,
+            } => {
+                metadata.with_partition(broker, (*topic_id, *partition), |log| {
+                    log.0.producer_state.forget_before(*before);
+                    Ok(())
+                })?;
+                return Ok(());
             }
             // An own commit must not overwrite a later one that is still in flight. A commit of
             // another broker may, because that broker owns the partition.

@@ -111,15 +111,27 @@ impl State {
                 topic_id,
                 partition,
                 expected_end,
+                transaction,
                 batch,
             } => {
-                return shard.append((*topic_id, *partition), *expected_end, batch, self.epoch);
+                return shard.append(
+                    (*topic_id, *partition),
+                    *expected_end,
+                    *transaction,
+                    batch,
+                    self.epoch,
+                );
             }
             Command::DeleteRecords {
                 topic_id,
                 partition,
                 before,
             } => shard.delete_records((*topic_id, *partition), *before)?,
+            Command::ForgetProducers {
+                topic_id,
+                partition,
+                before,
+            } => shard.forget_producers((*topic_id, *partition), *before),
             Command::ForgetTopic { topic_id } => shard.forget_topic(*topic_id),
             Command::CreateTopic { name, settings } => catalog.create_topic(name, settings)?,
             Command::AlterTopic {

@@ -1,9 +1,11 @@
-//! The state of a data shard: where each of its partitions starts and ends.
+//! The state of a data shard: where each of its partitions starts and ends, and their producers.
 
 use crate::Result;
 use crate::cluster::command::Outcome;
 use crate::cluster::replica_log::BatchSummary;
+use crate::log::producers::{Admission, Producers};
 use crate::record::BatchRef;
+use crate::replication::Command;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -25,19 +27,41 @@ pub(crate) struct PartitionState {
     /// The batch that ends at `end`. It shows whether the files of a partition belong to this
     /// state.
     pub(crate) last_batch: Option<BatchSummary>,
+    /// Batches are checked against this, and never against a log. After a restart, a log is ahead of
+    /// this state, and would take each batch that is applied again for a duplicate.
+    #[serde(default, skip_serializing_if = "Producers::is_empty")]
+    pub(crate) producers: Producers,
 }
 
 impl ShardState {
-    /// Assigns the next offsets of a partition to a batch. `epoch` is the present leader epoch.
+    /// The end of the partition, if `command` is an append.
+    pub(crate) fn end_before(&self, command: &Command) -> Option<u64> {
+        let Command::Append {
+            topic_id,
+            partition,
+            ..
+        } = command
+        else {
+            return None;
+        };
+        Some(self.logs.get(&(*topic_id, *partition))?.end)
+    }
+
+    /// Assigns the next offsets of a partition to a batch. A duplicate gets those of the original.
+    /// `epoch` is the present leader epoch.
     pub(super) fn append(
         &mut self,
         key: (u128, u32),
         expected_end: Option<u64>,
+        transaction: Option<u32>,
         batch: &[u8],
         epoch: u32,
     ) -> Outcome {
         let PartitionState {
-            end, last_batch, ..
+            end,
+            last_batch,
+            producers,
+            ..
         } = self.logs.entry(key).or_default();
         if expected_end.is_some_and(|expected| expected != *end) {
             bail!(Conflict, "the log ends at offset {end}");
@@ -45,6 +69,10 @@ impl ShardState {
         // The base offset is still 0, so the next offset is the count of records.
         let batch = BatchRef::verify(batch).filter(|batch| batch.base_offset() == 0);
         let batch = batch.ok_or_else(|| error!(InvalidInput, "the batch is damaged"))?;
+        if let Admission::Duplicate(offsets) = producers.check(batch, transaction)? {
+            return Ok(offsets);
+        }
+        producers.note(batch, *end);
         let count = batch.next_offset();
         let first = std::mem::replace(end, *end + count);
         *last_batch = Some(BatchSummary {
@@ -65,6 +93,12 @@ impl ShardState {
         }
         *start = before.max(*start);
         Ok(())
+    }
+
+    pub(super) fn forget_producers(&mut self, key: (u128, u32), before: u64) {
+        if let Some(log) = self.logs.get_mut(&key) {
+            log.producers.forget_before(before);
+        }
     }
 
     pub(super) fn forget_topic(&mut self, topic_id: u128) {

@@ -8,6 +8,7 @@ mod events;
 mod groups;
 mod levels;
 mod neighbours;
+mod producers;
 mod reads;
 mod snapshots;
 
@@ -986,6 +987,7 @@ fn append(topic_id: u128, partition: u32) -> Command {
         topic_id,
         partition,
         expected_end: None,
+        transaction: None,
         batch: batch.framed(0)[FRAME_LEN..].to_vec(),
     }
 }
@@ -1143,6 +1145,7 @@ fn wrong_proposals_stop_no_shard() {
         topic_id: ORDERS,
         partition: 0,
         expected_end: None,
+        transaction: None,
         batch: vec![0; 65 << 20],
     };
     let own = "__consumer_offsets";

@@ -32,6 +32,7 @@ fn commands() -> Vec<Command> {
             topic_id: 1 << 100,
             partition: 2,
             expected_end: Some(3),
+            transaction: None,
             batch: vec![4, 5],
         },
         Command::DeleteRecords {
@@ -66,6 +67,11 @@ fn commands() -> Vec<Command> {
             partitions: vec![partition],
         },
         Command::RemoveMembers { node: 7 },
+        Command::ForgetProducers {
+            topic_id: 1,
+            partition: 2,
+            before: 3,
+        },
         Command::ForgetTopic { topic_id: 1 },
         Command::AgeGroups {
             millis: 1,
@@ -216,6 +222,7 @@ fn the_bytes_of_an_entry_stay_the_same() {
         topic_id: 0x0a,
         partition: 0x0b,
         expected_end: None,
+        transaction: None,
         batch: vec![0xcc, 0xcd],
     };
     let proposal = Proposal::new(

@@ -1,0 +1,185 @@
+//! Idempotent and transactional producers send their batches again, and to other brokers.
+
+use super::reads::read_to;
+use super::*;
+use crate::cluster::raft::state_machine::initial_state;
+use crate::error::Reason;
+use crate::log::producer_state::tests::{idempotent, marker, transactional};
+use crate::record::{Condition, Outcome, SealedBatch};
+use crate::replication::shard_of;
+use crate::{Durability, Isolation, Receipt, Records};
+
+impl World {
+    fn orders_at(&self, number: u32) -> Partition {
+        let topic = self.broker(number).topic("orders").unwrap();
+        topic.open_partition(0).unwrap()
+    }
+
+    fn send_at(&self, number: u32, batch: SealedBatch, condition: Condition) -> Receipt {
+        let log = self.orders_at(number);
+        log.append_sealed(batch, Durability::Durable, condition)
+    }
+
+    /// Sends a batch to two brokers at a time, until one of them acknowledges it. The other copies
+    /// may arrive at any later time. Returns its offset.
+    async fn send_repeatedly(&self, batch: &SealedBatch, condition: Condition) -> u64 {
+        loop {
+            let send = || self.send_at(1 + below(3) as u32, batch.clone(), condition);
+            let (_other, receipt) = (send(), send());
+            match Types::timeout(Duration::from_secs(2), receipt).await {
+                Ok(Ok(stored)) => return stored.offset(),
+                Ok(Err(error)) => assert_eq!(error.reason(), None, "{error}"),
+                Err(_) => self.net.0.lock().cut.clear(),
+            }
+            sleep(50).await;
+        }
+    }
+
+    fn producer_ids(&self, number: u32) -> [Vec<i64>; 2] {
+        let shard = self.node(number).shards.get(shard_of(ORDERS, 0)).unwrap();
+        let in_state = shard.machine.state().shard.logs[&(ORDERS, 0)]
+            .producers
+            .describe();
+        let in_log = self.orders_at(number).producers().unwrap();
+        [in_state, in_log].map(|found| found.iter().map(|producer| producer.id).collect())
+    }
+}
+
+fn offsets(records: &[Records]) -> Vec<u64> {
+    records.iter().flatten().map(|one| one.offset()).collect()
+}
+
+#[test]
+fn each_batch_is_stored_once_whatever_happens_to_the_brokers() {
+    let goal = crate::support::size(2, 20, 2_000);
+    crate::support::repeat("histories of producers in a cluster", goal, |seed| {
+        Runtime::with_seed(seed).block_on(async {
+            let mut world = World::with_orders().await;
+            let (mut end, mut committed) = (1, vec![0]);
+            for number in 0..12 {
+                let outcome = [Outcome::Aborted, Outcome::Committed][below(2) as usize];
+                let (sequence, records) = (number as i32, [("key", "value")]);
+                let steps = [
+                    (
+                        transactional((1, 0, sequence), &records),
+                        Condition::InTransaction(number),
+                        outcome == Outcome::Committed,
+                    ),
+                    (
+                        idempotent((2, 0, sequence), &records),
+                        Condition::None,
+                        true,
+                    ),
+                    (marker((1, 0), number, outcome), Condition::None, false),
+                ];
+                for (batch, condition, is_visible) in steps {
+                    let victim = 1 + below(3) as u32;
+                    match below(12) {
+                        0 => world.cut_off(victim),
+                        1 => {
+                            world.net.0.lock().cut.clear();
+                            world.restart(&[victim], after_crash).await;
+                        }
+                        2 => world.checkpoint(victim),
+                        _ => {}
+                    }
+                    assert_eq!(world.send_repeatedly(&batch, condition).await, end);
+                    committed.extend(is_visible.then_some(end));
+                    end += 1;
+                }
+            }
+            world.net.0.lock().cut.clear();
+            sleep(5_000).await;
+            until("all have applied the same", || {
+                have_applied_the_same(&world.servers.lock())
+            })
+            .await;
+            compare_states(&world.servers.lock());
+            for number in 1..=3 {
+                let log = world.orders_at(number);
+                assert_eq!(offsets(&read_to(&mut log.read(0), end).await), committed);
+                assert_eq!(log.known_offsets(), 0..end);
+            }
+        });
+        1
+    });
+}
+
+#[test]
+fn readers_wait_for_the_marker_with_and_without_a_replica() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let (source, target) = world.add_broker().await;
+        for id in [1, 2] {
+            let batch = transactional((id, 0, 0), &[("key", "value")]);
+            world
+                .send_at(target, batch, Condition::InTransaction(0))
+                .await
+                .unwrap();
+        }
+        let mut readers = [source, target].map(|number| world.orders_at(number).read(1));
+        for reader in &mut readers {
+            let readable = Types::timeout(Duration::from_secs(3), reader.readable()).await;
+            assert!(readable.is_err() && reader.try_next().unwrap().is_none());
+        }
+        let mut all = world
+            .orders_at(target)
+            .read(1)
+            .isolation(Isolation::ReadUncommitted);
+        assert_eq!(offsets(&read_to(&mut all, 3).await), [1, 2]);
+
+        for (id, outcome) in [(1, Outcome::Aborted), (2, Outcome::Committed)] {
+            world
+                .send_at(target, marker((id, 0), 0, outcome), Condition::None)
+                .await
+                .unwrap();
+        }
+        for reader in &mut readers {
+            reader.readable().await.unwrap();
+            assert_eq!(offsets(&read_to(reader, 5).await), [2]);
+        }
+        // The reason has come from another broker.
+        let late = transactional((1, 0, 1), &[("key", "value")]);
+        let error = world
+            .send_at(target, late, Condition::InTransaction(0))
+            .await
+            .unwrap_err();
+        assert_eq!(error.reason(), Some(Reason::InvalidTransactionState));
+    });
+}
+
+#[test]
+fn all_replicas_forget_the_same_producers() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        for id in [1, 2] {
+            let batch = idempotent((id, 0, 0), &[("key", "value")]);
+            world.send_at(1, batch, Condition::None).await.unwrap();
+        }
+        let forget = Command::ForgetProducers {
+            topic_id: ORDERS,
+            partition: 0,
+            before: 2,
+        };
+        let proposals = world.node(1).context.proposals(shard_of(ORDERS, 0)).clone();
+        proposals.submit(forget, Arc::new(Detached)).unwrap();
+        sleep(1_000).await;
+        for number in 1..=3 {
+            assert_eq!(world.producer_ids(number), [[2], [2]]);
+        }
+    });
+}
+
+#[test]
+fn a_broker_that_founds_a_cluster_keeps_its_producers() -> Result<()> {
+    let broker = Broker::options().open_in_memory()?;
+    let topic = broker.create_topic("orders", TopicOptions::new())?;
+    let log = topic.partition(0)?;
+    let batch = transactional((1, 0, 0), &[("key", "value")]);
+    log.append_sealed(batch, Durability::Durable, Condition::InTransaction(0))
+        .wait()?;
+    let state = initial_state(&broker, shard_of(topic.id(), 0))?;
+    let found = state.shard.logs[&(topic.id(), 0)].producers.describe();
+    assert_eq!((found.len(), found[0].transaction_start), (1, Some(0)));
+    Ok(())
+}
