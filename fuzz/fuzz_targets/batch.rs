@@ -1,20 +1,30 @@
-//! Decodes a batch in which any bytes were changed, but whose length and checksum are right. It is refused, or its records can be stored
-//! and read again.
+//! Decodes a batch in which any bytes were changed, but whose length and checksum are right. The
+//! bytes are changed before or after its records are compressed.
+//!
+//! The batch is refused, or its records can be stored and read again. And if it passes the checks
+//! of a client's batch, it must not be refused.
 #![no_main]
 
-use annals::{Error, ErrorKind, Result};
-use annals_fuzz as _;
+use annals_fuzz::ALLOCATION_MAX;
+use error::{Error, ErrorKind, Result};
 use libfuzzer_sys::fuzz_target;
 use record::{
-    Batch, BatchRef, FRAME_LEN, Header, Record, RecordRef, Records, Timestamp, TimestampSource,
+    Batch, BatchRef, BatchRules, Compression, FRAME_LEN, Header, Record, RecordRef, Records,
+    SealedBatch, Timestamp, TimestampSource,
 };
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
-// The comments of the next module use them.
+// The comments of the next modules use them.
 #[macro_use]
 #[path = "../../src/macros.rs"]
 #[allow(unused_macros)]
 mod macros;
+
+#[macro_use]
+#[path = "../../src/error.rs"]
+#[allow(dead_code, unreachable_pub, unused_macros)]
+mod error;
 
 // The module itself, because the library shows only a part of it.
 #[path = "../../src/record/mod.rs"]
@@ -69,8 +79,14 @@ fn sample(kind: usize) -> Vec<u8> {
     batch.framed(0).to_vec()
 }
 
-fuzz_target!(|edits: &[u8]| {
-    let mut framed = sample(edits.len() % 3);
+fn compressed(framed: &[u8], compression: Compression) -> Result<Vec<u8>> {
+    let sealed = SealedBatch::from_verified(&framed[FRAME_LEN..]).unwrap();
+    let offset = sealed.batch().base_offset();
+    Ok(sealed.compress(compression)?.framed(offset).to_vec())
+}
+
+/// Sets bytes of the batch, and then corrects its length and its checksum.
+fn edited(mut framed: Vec<u8>, edits: &[u8]) -> Vec<u8> {
     for edit in edits.chunks_exact(2) {
         match framed.get_mut(FRAME_LEN + usize::from(edit[0])) {
             Some(byte) => *byte = edit[1],
@@ -87,12 +103,47 @@ fuzz_target!(|edits: &[u8]| {
     let checksum = crc_fast::crc32_iscsi(&batch[21..]);
     batch[17..21].copy_from_slice(&checksum.to_be_bytes());
     assert!(BatchRef::verify(batch).is_some());
+    framed
+}
+
+fuzz_target!(|input: &[u8]| {
+    let [kind, codec, edits @ ..] = input else {
+        return;
+    };
+    let framed = sample(usize::from(kind % 3));
+    let compression = Compression::ALL[usize::from(codec / 2 % 5)];
+    // A few changed bytes can name any codec, and make the records as long as the limit allows.
+    // Their vector grows by doubling, and each record of 7 bytes takes 32 when it is decoded.
+    ALLOCATION_MAX.store(320 << 20, Relaxed);
+    let framed = if codec % 2 == 0 {
+        edited(compressed(&framed, compression).unwrap(), edits)
+    } else {
+        let framed = edited(framed, edits);
+        compressed(&framed, compression).unwrap_or(framed)
+    };
+    let batch = &framed[FRAME_LEN..];
     record::naive::compare(batch);
+    let rules = BatchRules {
+        bytes_max: 1 << 20,
+        needs_keys: false,
+        timestamps: TimestampSource::Producer,
+        now: Timestamp::from_millis(0),
+    };
+    match SealedBatch::from_client(batch, &rules) {
+        Ok(mut sealed) => {
+            let records = decode(sealed.framed(0).to_vec()).unwrap();
+            let offsets = records.iter().map(|record| record.offset());
+            assert!(offsets.eq(0..sealed.batch().next_offset()));
+            let latest = records.iter().map(|record| record.timestamp()).max();
+            assert_eq!(latest, Some(sealed.batch().max_timestamp()));
+        }
+        Err(error) => assert!(error.reason().is_some(), "{error:?}"),
+    }
     let records = match decode(framed) {
         Ok(records) => records,
         Err(error) => {
             return assert!(
-                matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Unsupported),
+                matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::TooLarge),
                 "{error:?}"
             );
         }

@@ -1,9 +1,11 @@
-//! Watches allocations: a length that was read from a file must be checked before memory is taken for it.
+//! Watches allocations: a length that was read from a file must be checked before memory is taken
+//! for it.
 
 use std::alloc::{GlobalAlloc, Layout, System};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// More than any fuzzer needs for a sound log.
-const ALLOCATION_MAX: usize = 8 << 20;
+/// The most bytes of one allocation. The default is more than a sound log needs.
+pub static ALLOCATION_MAX: AtomicUsize = AtomicUsize::new(8 << 20);
 
 #[global_allocator]
 static ALLOCATOR: Watched = Watched;
@@ -13,7 +15,7 @@ struct Watched;
 // SAFETY: every call goes to the system's allocator unchanged.
 unsafe impl GlobalAlloc for Watched {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if layout.size() > ALLOCATION_MAX {
+        if layout.size() > ALLOCATION_MAX.load(Relaxed) {
             // A panic would allocate as well.
             std::process::abort();
         }

@@ -263,3 +263,27 @@ fn a_group_that_has_missed_a_tombstone_is_told_so_and_begins_again() -> annals::
     assert_eq!(consume().ok(), "");
     Ok(())
 }
+
+#[test]
+fn compressed_records_are_read_like_others() {
+    let lines: String = (0..500)
+        .map(|number| format!("order number {number}\n"))
+        .collect();
+    for codec in ["gzip", "snappy", "lz4", "zstd"] {
+        let (_dir, data) = with_topic("orders");
+        feed(
+            &data,
+            &format!("produce orders --compression {codec}"),
+            &lines,
+        )
+        .ok();
+        assert_eq!(run(&data, "consume orders").ok(), lines);
+        run(&data, "verify").ok();
+        let mut parts = String::new();
+        let show = &mut |part: annals::dump::Part| parts += &part.text;
+        let segment = data.join("orders").join("0").join("tail-1");
+        annals::dump::dump(segment, annals::dump::Detail::Records, show).unwrap();
+        assert!(parts.contains(&format!(" compression={codec}")), "{parts}");
+        assert!(parts.contains("order number 499"), "{parts}");
+    }
+}
