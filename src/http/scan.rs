@@ -291,6 +291,10 @@ impl<T: Serialize> Merge<'_, T> {
             Durability::Durable => log.durable_offset().max(first),
             _ => log.log_end_offset(),
         };
+        // The cursor must not pass records that an open transaction holds back.
+        let end = log
+            .held_back_from()
+            .map_or(end, |stable| end.min(stable).max(first));
         let position_in = |cursor: &Cursor| cursor.0.get(&partition).copied().unwrap_or(first);
         let wanted = match &scan.start {
             Start::Edge if scan.direction == Direction::Forward => first,

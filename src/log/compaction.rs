@@ -83,7 +83,7 @@ pub(super) fn advance(log: &Log) -> Result<Option<Duration>> {
             return Err(error);
         }
         let delay = match error.kind() {
-            ErrorKind::Corrupt | ErrorKind::Unsupported => DAMAGE_DELAY,
+            ErrorKind::Corrupt | ErrorKind::Unsupported | ErrorKind::TooLarge => DAMAGE_DELAY,
             _ => RETRY_DELAY,
         };
         log.lock_upkeep().compaction.retry_at = log.now().saturating_add(delay);
@@ -537,6 +537,14 @@ impl Pass {
             } else {
                 [&[0; FRAME_LEN], batch.bytes].concat()
             };
+            // Records can grow when they are compressed again, and positions have 31 bits.
+            if i32::try_from(u64::from(new.end()) + framed.len() as u64).is_err() {
+                bail!(
+                    TooLarge,
+                    "the compacted copy of {} would have more than 2 GiB",
+                    rewrite.old.name()
+                );
+            }
             self.has_tombstones |= has_tombstones || waits_for_purge;
             rewrite.note_kept();
             rewrite.write_empty()?;
