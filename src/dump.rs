@@ -82,7 +82,7 @@ impl fmt::Display for Part {
 #[doc = example!(end)]
 ///
 /// # Errors
-/// Damage is no error, but a part that is shown.
+/// Damage is not an error. It is shown as a part.
 /// - `NotFound`: there is no such file.
 /// - `InvalidInput`: the file is neither a segment nor a file `state`.
 /// - `Unsupported`: another version of annals has written it.
@@ -229,7 +229,8 @@ fn dump_segment(
     Ok(())
 }
 
-/// Bytes without a good batch. They are damaged if batches were behind them, or if the segment is sealed or complete.
+/// Describes bytes without a good batch. They are damaged if a batch follows, or if the segment is
+/// sealed or complete.
 fn no_batch(segment: &Segment, range: Range<u32>, is_damage: bool) -> Result<Part> {
     let bytes = range.len();
     if is_damage {
@@ -242,7 +243,7 @@ fn no_batch(segment: &Segment, range: Range<u32>, is_damage: bool) -> Result<Par
     while is_free && rest.position < range.end {
         is_free = rest.skip(segment, range.end)?;
     }
-    // Whether an incomplete batch was once on the disk, only the other files say.
+    // This file alone does not tell whether an incomplete batch is a torn write or damage.
     let what = if is_free { "free" } else { "incomplete" };
     Ok(part(range.start, format!("{what} bytes={bytes}")))
 }
@@ -309,7 +310,7 @@ fn record_text(record: &RecordRef<'_>) -> String {
     text
 }
 
-/// Bytes as text, in quotes if a space could not be told from the end.
+/// Bytes as text. It is quoted if it is empty, or has a space or a quote.
 fn quoted(bytes: &[u8]) -> String {
     let text = bytes.escape_ascii().to_string();
     if text.is_empty() || text.contains([' ', '"']) {

@@ -83,8 +83,8 @@
 //! - [`Error::kind`]: what to do about an error. [`Health`] and `tracing` events: what fails in the
 //!   background.
 //! - [`streams`]: process records with a state for each key, and send each result exactly once.
-//! - [`Compression`] (the feature `compression`, or `gzip`, `snappy`, `lz4` and `zstd` alone): Kafka's
-//!   codecs for batches.
+//! - [`Compression`] (the feature `compression`, or `gzip`, `snappy`, `lz4` and `zstd` alone):
+//!   Kafka's codecs for batches.
 //! - `cluster` (a feature): brokers that replicate records, so that one of them can fail.
 //! - [`disk`] and [`Clock`]: the disk and the time, which a test can replace. `open_in_memory`
 //!   needs the feature `sim`.

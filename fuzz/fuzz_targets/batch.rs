@@ -53,7 +53,8 @@ fn store_again(batch: &mut Batch, record: RecordRef<'_>) {
     batch.push(&copy.headers(&headers).timestamp(record.timestamp()));
 }
 
-/// One of three batches: a single record, everything that records can have, or that behind a run of records that are alike.
+/// One of three batches: a single record, everything that records can have, or that behind a run of
+/// records that are alike.
 fn sample(kind: usize) -> Vec<u8> {
     let mut batch = Batch::new();
     let headers = [

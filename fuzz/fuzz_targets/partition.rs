@@ -1,4 +1,5 @@
-//! Changes the files of a log in any way, and then writes to it, searches it, or repairs it. Each call gives the right answer or an error.
+//! Changes the files of a log in any way, and then writes to it, searches it, or repairs it. Each
+//! call gives the right answer or an error.
 #![no_main]
 
 use annals::disk::SimDisk;
@@ -189,7 +190,8 @@ fn damaged(mut sample: Sample, edits: &[u8]) -> Result<Sample> {
             }
             4 => file.truncate(position)?,
             5..32 => {
-                // A write has gone to the wrong place. So there are good batches, headers and footers where they do not belong.
+                // A write has gone to the wrong place. So there are good batches, headers and
+                // footers where they do not belong.
                 let other = disk.open(&names[usize::from(edit[4]) % names.len()])?;
                 let mut bytes = vec![0; usize::from(edit[5]) * 8];
                 let len = other.read_at(
@@ -308,7 +310,8 @@ fn search(log: Result<Partition>, sample: &Sample, offset: u64) {
     read_checked(&log, sample, offset.min(log.log_end_offset()));
 }
 
-/// `verify` finds what stops a reader or a writer. The copy is sound, and lacks only what is reported as lost.
+/// `verify` finds what stops a reader or a writer. The copy is sound, and lacks only what is
+/// reported as lost.
 fn repair(sample @ Sample { disk, .. }: &Sample) {
     let Some(log) = unless_damaged(options().open_read_only_in(disk.root())) else {
         return;
@@ -340,8 +343,8 @@ fn repair(sample @ Sample { disk, .. }: &Sample) {
         "a loss is not reported"
     );
     let (copied, is_damaged) = read(&copy, 0);
-    // Behind a damaged header, only its neighbours show that a batch has a wrong offset. They may be damaged, too.
-    // Without the file `state`, nothing may be left that tells of their loss.
+    // Behind a damaged header, only its neighbours show that a batch has a wrong offset. They may
+    // be damaged, too. Without the file `state`, nothing may be left that tells of their loss.
     let lacks_neighbours = !lost.is_empty() || sample.durable.is_none();
     let is_header = |damage: &annals::Damage| {
         damage.position == 0 && (damage.file != "state" || !lost.is_empty())
@@ -353,7 +356,8 @@ fn repair(sample @ Sample { disk, .. }: &Sample) {
     );
 }
 
-/// A writer makes damage no worse: of the durable records that `act` keeps, `repair` saves as many as before.
+/// A writer makes damage no worse: of the durable records that `act` keeps, `repair` saves as many
+/// as before.
 fn change(
     sample @ Sample { disk, .. }: &Sample,
     act: impl Fn(&Partition) -> Result<()>,

@@ -93,8 +93,8 @@ impl Bounds {
         self.first_open.set(offset.unwrap_or(u64::MAX));
     }
 
-    /// Whether no open transaction holds back the stored record at `offset`. If one does, `waker` is
-    /// registered.
+    /// Whether no open transaction holds back the stored record at `offset`. If one does, `waker`
+    /// is registered.
     #[inline]
     pub(super) fn poll_stable(&self, offset: u64, waker: &Waker) -> bool {
         // A reader before the start has to go on, and get its error.

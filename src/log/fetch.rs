@@ -58,8 +58,8 @@ pub(crate) struct Fetched {
     pub(crate) log_end: u64,
     /// Where readers of committed records stop: Kafka's last stable offset.
     pub(crate) stable_end: u64,
-    /// The aborted transactions that have records in `batches`, by their first offsets. The receiver
-    /// has to skip these records. It is empty for [`Isolation::ReadUncommitted`].
+    /// The aborted transactions that have records in `batches`, by their first offsets. The
+    /// receiver has to skip these records. It is empty for [`Isolation::ReadUncommitted`].
     pub(crate) aborted: Vec<AbortedTransaction>,
 }
 

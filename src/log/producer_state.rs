@@ -271,8 +271,8 @@ impl ProducerState {
         self.current.lock().producers.describe()
     }
 
-    /// The offset for [`ProducerState::forget_before`] at the time `now` of the log's clock. `None`:
-    /// nothing is old enough.
+    /// The offset for [`ProducerState::forget_before`] at the time `now` of the log's clock.
+    /// `None`: nothing is old enough.
     pub(crate) fn expired_before(&self, now: u32) -> Option<u64> {
         let first_kept = (now / SECONDS_PER_HOUR).checked_sub(EXPIRY_HOURS)?;
         let current = self.current.lock();
@@ -412,7 +412,8 @@ pub(super) fn maintain(upkeep: &mut UpkeepGuard<'_>) -> Result<()> {
     if is_recent { Ok(()) } else { save(upkeep) }
 }
 
-/// About how many bytes the log has from `offset` on. A segment that cannot be read counts as empty.
+/// About how many bytes the log has from `offset` on. A segment that cannot be read counts as
+/// empty.
 fn bytes_from(log: &Log, offset: u64) -> u64 {
     let active = log.writer.lock().active().cloned();
     let mut bytes = 0;

@@ -127,8 +127,8 @@ impl LiveSettings {
         SealedBatch::from_client(bytes, &rules)
     }
 
-    /// Checks a batch of this process for the log `id`, and returns a complete copy of it. The limit
-    /// applies before the compression, so that no caller has to guess whether a record fits.
+    /// Checks a batch of this process for the log `id`, and returns a complete copy of it. The
+    /// limit applies before the compression, so that no caller has to guess whether a record fits.
     pub(crate) fn seal_batch(
         &self,
         id: &TopicPartition,

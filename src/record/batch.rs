@@ -47,7 +47,8 @@ pub(super) const COUNT: usize = 57;
 pub(super) const VERSION: u8 = 2;
 /// The length -1 as a varint: there is no such key or value.
 pub(super) const NULL: u64 = 1;
-/// Length, attributes, timestamp, offset, lengths of key and value, count of headers: each as long as it can be.
+/// Length, attributes, timestamp, offset, lengths of key and value, count of headers: each as long
+/// as it can be.
 pub(super) const FIELDS_LEN_MAX: usize = 5 + 1 + 10 + 5 + 5 + 5 + 5;
 pub(super) const COMPRESSION: u16 = 0b111;
 pub(super) const APPEND_TIME: u16 = 1 << 3;
@@ -101,12 +102,14 @@ pub struct Batch {
     pub(crate) is_unlimited: bool,
     base_timestamp: i64,
     max_timestamp: i64,
-    /// What the header in `buffer` says: count, base timestamp, max timestamp and attributes. The count 0: there is no header yet.
+    /// The count, base timestamp, max timestamp and attributes in the header in `buffer`. The count
+    /// is 0 until a header was written.
     header_fields: (u32, i64, i64, u16),
 }
 
 thread_local! {
-    /// An empty batch with memory. With new memory, a small append takes nearly twice as many instructions.
+    /// An empty batch with memory. With new memory, a small append takes nearly twice as many
+    /// instructions.
     ///
     /// It is taken out while it is used, because the user's iterator may panic, or append as well.
     static SPARE: Cell<Option<Box<Batch>>> = const { Cell::new(None) };
@@ -130,7 +133,7 @@ impl Default for Batch {
     }
 }
 
-/// A state of a batch to which it can go back.
+/// The content of a batch at one moment, for [`Batch::rewind`].
 #[derive(Clone, Copy)]
 pub(crate) struct BatchMark {
     end: usize,
@@ -172,8 +175,8 @@ impl Batch {
 
     /// Adds a record.
     ///
-    /// Records without a timestamp get the time at which the batch is appended. If only some records have a timestamp, the append fails
-    /// with `InvalidInput`.
+    /// Records without a timestamp get the time at which the batch is appended. If only some
+    /// records have a timestamp, the append fails with `InvalidInput`.
     ///
     #[doc = example!(log)]
     /// let mut batch = Batch::new();
@@ -205,7 +208,8 @@ impl Batch {
         self.push_borrowed(&record.timestamp(record.timestamp.unwrap_or(now)));
     }
 
-    /// Notes the timestamp of the next record. Returns how many milliseconds it comes after that of the batch.
+    /// Notes the timestamp of the next record. Returns how many milliseconds it comes after that of
+    /// the batch.
     #[inline]
     fn note_timestamp(&mut self, timestamp: Timestamp) -> i64 {
         let timestamp = timestamp.as_millis();
@@ -218,7 +222,8 @@ impl Batch {
 
     /// Adds a record whose timestamp comes so many milliseconds after that of the batch.
     ///
-    /// Most callers know whether there are a key and headers. Inlined there, this takes half as many instructions.
+    /// Most callers know whether there are a key and headers. Inlined there, this takes half as
+    /// many instructions.
     #[inline(always)]
     fn add(&mut self, record: &Record<'_>, timestamp_delta: i64) {
         self.lacks_keys |= record.key.is_none();
@@ -226,10 +231,11 @@ impl Batch {
         let len_max = bytes_len.saturating_add(FIELDS_LEN_MAX);
         let to = match self.buffer.get_mut(self.end..) {
             Some(to) if to.len() >= len_max => to,
-            // By this length, the compiler knows that the fields fit.
+            // The slice has an exact length, so that the compiler leaves out later bounds checks.
             _ => &mut grow(&mut self.buffer, self.end + len_max)[self.end..][..len_max],
         };
-        // The record begins with its length, which is known at last. The space for it is right unless the other fields are long.
+        // The record begins with its length, which is only known at the end. This guesses how many
+        // bytes the length takes, and the record is moved below if the guess is wrong.
         let body = varint_len(bytes_len + 7);
         to[body] = 0; // attributes
         let mut end = put_varint(to, body + 1, zigzag(timestamp_delta));
@@ -332,7 +338,8 @@ impl Batch {
         Ok(&self.framed(0)[FRAME_LEN..])
     }
 
-    /// Completes the header except for offset and frame, which depend on the place in the log. The batch must not be empty.
+    /// Completes the header except for offset and frame, which depend on the place in the log. The
+    /// batch must not be empty.
     #[inline(always)]
     pub(crate) fn finish(&mut self, now: Timestamp, source: TimestampSource) -> Result<()> {
         if self.untimed > 0 {
@@ -353,7 +360,8 @@ impl Batch {
         let header = batch
             .first_chunk_mut::<BATCH_HEADER_LEN>()
             .expect("a batch with records has a header");
-        // Within a millisecond, small batches often have the same header. Storing it again would stall the processor when the checksum reads it.
+        // Within a millisecond, small batches often have the same header. Storing it again would
+        // stall the processor when the checksum reads it.
         let fields = (
             self.count as u32,
             self.base_timestamp,
@@ -393,8 +401,8 @@ impl Batch {
     }
 }
 
-/// A batch that covers these offsets and has no records, with room for its frame. A batch can cover 2^31 offsets, so there may be more to
-/// cover behind it.
+/// A batch that covers these offsets and has no records, with room for its frame. A batch can cover
+/// 2^31 offsets, so the caller may need several.
 pub(crate) fn empty_batch(offsets: Range<u64>) -> Vec<u8> {
     let mut framed = vec![0; FRAME_LEN + BATCH_HEADER_LEN];
     let batch = &mut framed[FRAME_LEN..];
@@ -408,7 +416,8 @@ pub(crate) fn empty_batch(offsets: Range<u64>) -> Vec<u8> {
     framed
 }
 
-/// Gives a batch that lies behind a frame its place in the log. Its checksum does not cover these fields.
+/// Gives a batch that lies behind a frame its place in the log. Its checksum does not cover these
+/// fields.
 #[cfg(feature = "cluster")]
 pub(crate) fn place(framed: &mut [u8], offset: u64, leader_epoch: u32) {
     put(framed, FRAME_LEN, offset.to_be_bytes());
@@ -421,7 +430,7 @@ fn grow(buffer: &mut Vec<u8>, len: usize) -> &mut [u8] {
     buffer
 }
 
-/// Writes the fields that depend on all others.
+/// Writes the length and the checksum.
 #[inline(always)]
 pub(super) fn seal(batch: &mut [u8]) {
     let length = (batch.len() - LENGTH - 4) as u32;
@@ -464,7 +473,7 @@ fn varint_len(len: usize) -> usize {
     }
 }
 
-/// Writes seven bits a byte, the lowest first. Returns the position behind.
+/// Writes seven bits a byte, the lowest first. Returns the position after the varint.
 #[inline(always)]
 fn put_varint(to: &mut [u8], at: usize, value: u64) -> usize {
     if value < 0x80 {
@@ -536,13 +545,15 @@ pub(crate) struct BatchRef<'a> {
 }
 
 impl<'a> BatchRef<'a> {
-    /// The batch in `bytes`, if these are exactly one batch with a good checksum. Its records may still be wrong.
+    /// The batch in `bytes`, if these are exactly one batch with a good checksum. Its records may
+    /// still be wrong.
     #[inline(always)]
     pub(crate) fn verify(bytes: &'a [u8]) -> Option<Self> {
         Self::unverified(bytes).filter(|batch| batch.crc() == checksum(bytes))
     }
 
-    /// Like [`BatchRef::verify`], but the caller has to give the batch to a [`Chain`].
+    /// Like [`BatchRef::verify`], without the checksum. The caller checks it, usually by a
+    /// [`Chain`].
     #[inline(always)]
     pub(crate) fn unverified(bytes: &'a [u8]) -> Option<Self> {
         let header = bytes.first_chunk::<BATCH_HEADER_LEN>()?;
@@ -553,7 +564,7 @@ impl<'a> BatchRef<'a> {
         is_good.then_some(Self { header, bytes })
     }
 
-    /// The length that the header in `bytes` gives its batch. 0: this is no header.
+    /// The length of the batch according to the header in `bytes`, or 0 if that is no header.
     pub(crate) fn len(bytes: &[u8]) -> usize {
         if bytes[MAGIC] == VERSION {
             (u32::from_be_bytes(field(bytes, LENGTH)) as usize).saturating_add(LENGTH + 4)
@@ -596,7 +607,7 @@ impl<'a> BatchRef<'a> {
             + 1
     }
 
-    /// No record is later.
+    /// The largest timestamp that a record of the batch has, or had before compaction.
     pub(crate) fn max_timestamp(&self) -> Timestamp {
         Timestamp::from_millis(i64::from_be_bytes(field(self.header, MAX_TIMESTAMP)))
     }
@@ -794,7 +805,8 @@ impl<'a> BatchRef<'a> {
         BatchRef::verified(buffer, position).decode_several(buffer, position, entries)
     }
 
-    /// Whether the time of the append is the only attribute, and the first record has no other time.
+    /// Whether the time of the append is the only attribute, and the first record has no other
+    /// time.
     #[inline(always)]
     fn has_only_append_time(&self) -> bool {
         self.attributes() == APPEND_TIME
@@ -851,7 +863,8 @@ impl std::fmt::Display for BatchRef<'_> {
     }
 }
 
-/// Verifies batches that follow each other in a buffer by one long CRC, which is much faster than many short ones.
+/// Verifies batches that follow each other in a buffer by one long CRC, which is much faster than
+/// many short ones.
 ///
 /// It overwrites what lies between the bytes that their checksums cover:
 ///
@@ -860,9 +873,10 @@ impl std::fmt::Display for BatchRef<'_> {
 ///     covered | !checksum, zeros,           RESTART | covered | ...      as a chain
 /// ```
 ///
-/// After a good batch, the inverted checksum brings the CRC to the state 0, and zeros keep it there. So the CRC begins anew for the next
-/// batch, and that of the chain is the checksum of the last one. Good batches never make a wrong state right again, so damage in one batch
-/// is found as surely as by its own checksum.
+/// After a good batch, the inverted checksum brings the CRC to the state 0, and zeros keep it
+/// there. So the CRC begins anew for the next batch, and that of the chain is the checksum of the
+/// last one. Good batches never make a wrong state right again, so damage in one batch is found as
+/// surely as by its own checksum.
 #[derive(Default)]
 pub(crate) struct Chain {
     covered: Range<usize>,
@@ -870,7 +884,8 @@ pub(crate) struct Chain {
 }
 
 impl Chain {
-    /// Adds the next batch, which has this place in `buffer`, with its frame. Afterwards only its records can be read.
+    /// Adds the next batch, which has this place in `buffer`, with its frame. Afterwards only its
+    /// records can be read.
     #[inline(always)]
     pub(crate) fn add(&mut self, buffer: &mut [u8], framed: Range<usize>) {
         let start = framed.start + FRAME_LEN + ATTRIBUTES;

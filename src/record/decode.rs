@@ -1,16 +1,19 @@
-//! The records of a batch: checks all their fields, and notes where keys and values lie. `docs/format.md` describes a record byte by byte.
+//! The records of a batch: checks all their fields, and notes where keys and values lie.
+//! `docs/format.md` describes a record byte by byte.
 //!
-//! Most records are *short*: they have a value and no headers, and their numbers take few bytes. They are decoded by a faster function than
-//! the others. Short records of one size and one time, with consecutive offsets, are a *run*: only the first one is decoded, and the others
-//! are compared with it. A record that is alone in its batch has a function of its own. Tests and a fuzzer compare all these ways with
-//! the decoder in `naive.rs`.
+//! Most records are *short*: they have a value and no headers, and their numbers take few bytes.
+//! They are decoded by a faster function than the others. Short records of one size and one time,
+//! with consecutive offsets, are a *run*: only the first one is decoded, and the others are
+//! compared with it. A record that is alone in its batch has a function of its own. Tests and a
+//! fuzzer compare all these ways with the decoder in `naive.rs`.
 
 use super::Header;
 use super::batch::{BATCH_HEADER_LEN, BatchRef, NULL};
 use crate::clock::Timestamp;
 use std::ops::Range;
 
-/// Length, attributes, timestamp, offset, lengths of key and value, count of headers: each has a byte at least.
+/// Length, attributes, timestamp, offset, lengths of key and value, count of headers: each has a
+/// byte at least.
 const RECORD_LEN_MIN: usize = 7;
 /// Among fewer records, looking for a run takes longer than it saves.
 const RUN_MIN: usize = 8;
@@ -85,8 +88,8 @@ pub(super) fn summarize_records(batch: BatchRef<'_>, records: &[u8]) -> Option<R
     decoder.is_at_end(batch, records.len()).then_some(summary)
 }
 
-/// Decodes the only record of a batch that begins at `start` in its buffer. `None`: it is long, has no value, has another offset or
-/// timestamp than the batch, or is wrong.
+/// Decodes the only record of a batch that begins at `start` in its buffer. `None`: it is long, has
+/// no value, has another offset or timestamp than the batch, or is wrong.
 #[inline(always)]
 pub(super) fn decode_single(batch: BatchRef<'_>, start: usize) -> Option<Entry> {
     let (record, start) = (
@@ -116,7 +119,8 @@ pub(super) fn decode_single(batch: BatchRef<'_>, start: usize) -> Option<Entry> 
 
 /// Decodes one record after the other.
 ///
-/// A wrong length may point beyond the batch. The position only grows, so the caller checks it once, after the last record.
+/// A wrong length may point beyond the batch. The position only grows, so the caller checks it
+/// once, after the last record.
 #[derive(Clone, Copy)]
 struct Decoder<'a> {
     buffer: &'a [u8],
@@ -163,7 +167,8 @@ impl<'a> Decoder<'a> {
         Some(())
     }
 
-    /// Adds a run of up to `count_max` records to `entries`. `None`: no run begins here. Then nothing is changed.
+    /// Adds a run of up to `count_max` records to `entries`. `None`: no run begins here. Then
+    /// nothing is changed.
     #[inline(never)]
     fn add_run(&mut self, entries: &mut Vec<Entry>, count_max: usize) -> Option<()> {
         let start = self.at as usize;
@@ -233,11 +238,13 @@ impl<'a> Decoder<'a> {
         )
     }
 
-    /// Decodes a short record. `None`: it is not short, or it is wrong. Then the decoder is unchanged.
+    /// Decodes a short record. `None`: it is not short, or it is wrong. Then the decoder is
+    /// unchanged.
     #[inline(always)]
     fn next_short(&mut self) -> Option<Entry> {
         let start = self.at as usize;
-        // One check of the bounds covers all that comes before the key: length 2, attributes 1, timestamp 4, offset 2, length of the key 2.
+        // One check of the bounds covers all that comes before the key: length 2, attributes 1,
+        // timestamp 4, offset 2, length of the key 2.
         let head: &[u8; 11] = self.buffer.get(start..start + 11)?.first_chunk()?;
         let (len, body) = short_number(head, 0)?;
         let (timestamp_delta, at) = match short_number(head, body + 1) {
@@ -282,14 +289,16 @@ impl<'a> Decoder<'a> {
     }
 }
 
-/// Counts the records of the run at the start of `bytes`. The first record is good, and has its key and its value at these places.
+/// Counts the records of the run at the start of `bytes`. The first record is good, and has its key
+/// and its value at these places.
 #[inline(never)]
 fn run_len(
     bytes: &[u8],
     [key_at, key_end, value_at, value_end]: [usize; 4],
     count_max: usize,
 ) -> Option<usize> {
-    // The head is all that comes before the key. The rest is the length of the value, in one or two bytes, and the count of headers.
+    // The head is all that comes before the key. The rest is the length of the value, in one or two
+    // bytes, and the count of headers.
     let mask = u64::MAX >> (8 * 8_usize.checked_sub(key_at)?);
     let head = |record: &[u8]| {
         record
@@ -297,7 +306,8 @@ fn run_len(
             .map(|word| u64::from_le_bytes(*word) & mask)
     };
     let rest = |record: &[u8]| (record[key_end], record[value_at - 1], record[value_end]);
-    // The first byte of the offset grows by two for each record. The run ends before its 7 bits overflow.
+    // The first byte of the offset grows by two for each record. The run ends before its 7 bits
+    // overflow.
     let (_, offset_at) = varint(bytes, short_number(bytes, 0)?.1 + 1, 28)?;
     let count_max = count_max.min(64 - usize::from(bytes[offset_at] & 0x7f) / 2);
     let mut records = bytes
@@ -319,7 +329,8 @@ fn unzigzag(value: u64) -> i64 {
     (value >> 1) as i64 ^ -((value & 1) as i64)
 }
 
-/// Decodes the number that begins at `at`. It has up to `bits` bits. Returns the position behind it as well.
+/// Decodes the number that begins at `at`. It has up to `bits` bits. Returns the position behind it
+/// as well.
 #[inline(always)]
 fn varint(from: &[u8], at: usize, bits: u32) -> Option<(u64, usize)> {
     let mut value = u64::from(*from.get(at)?);
@@ -339,7 +350,8 @@ fn varint(from: &[u8], at: usize, bits: u32) -> Option<(u64, usize)> {
     None
 }
 
-/// Decodes a number from 0 to 8,191 that begins at `at`. Returns the position behind it as well. `None`: it is another number.
+/// Decodes a number from 0 to 8,191 that begins at `at`. Returns the position behind it as well.
+/// `None`: it is another number.
 #[inline(always)]
 fn short_number(from: &[u8], at: usize) -> Option<(usize, usize)> {
     let both = usize::from(u16::from_le_bytes(*from.get(at..)?.first_chunk()?));
@@ -347,7 +359,8 @@ fn short_number(from: &[u8], at: usize) -> Option<(usize, usize)> {
     if both & 0x81 == 0 {
         return Some(((both & 0xff) >> 1, at + 1));
     }
-    // Adding the first byte as a negative number removes its highest bit, and moves the others up to those of the second byte.
+    // Adding the first byte as a negative number removes its highest bit, and moves the others up
+    // to those of the second byte.
     (both & 0x8001 == 0).then(|| {
         (
             both.wrapping_add_signed(isize::from(both as i8)) >> 2,
@@ -364,7 +377,8 @@ pub(super) struct Span {
 }
 
 impl Span {
-    /// The bytes from `start` on, and the position behind them. It may be beyond the end of the buffer.
+    /// The bytes from `start` on, and the position behind them. It may be beyond the end of the
+    /// buffer.
     #[inline(always)]
     fn new(start: usize, len: Option<usize>) -> (Self, usize) {
         let end = start + len.unwrap_or(0);

@@ -240,7 +240,8 @@ impl<'a> Record<'a> {
 
 /// Records that were read, in the order of their offsets.
 ///
-/// They share the memory into which they were read. So a clone is cheap, and all of this memory stays in use until the last clone is dropped.
+/// They share the memory into which they were read. So a clone is cheap, and all of this memory
+/// stays in use until the last clone is dropped.
 ///
 #[doc = example!(consumer)]
 /// let mut text: Vec<u8> = Vec::new();
@@ -258,9 +259,9 @@ pub struct Records {
 #[derive(Clone)]
 pub(crate) struct Chunk {
     batches: Arc<Batches>,
-    /// Those of the records that belong to this chunk.
+    /// The indexes of the entries that belong to this chunk.
     range: Range<usize>,
-    /// Where to read on.
+    /// The offset at which the next read begins.
     next_offset: u64,
 }
 
@@ -414,7 +415,7 @@ impl Records {
         self.chunks.iter().map(Chunk::bytes_len).sum()
     }
 
-    /// The same for the first record.
+    /// The length of the first record in its batch.
     pub(crate) fn first_len(&self) -> usize {
         self.first().map_or(0, |record| {
             record.batches.end_of(record.entry) - record.entry.key.start()
@@ -429,7 +430,8 @@ impl Records {
         self.chunks.iter().map(len).sum()
     }
 
-    /// The offset at which reading goes on in the last partition. It is behind records that were removed, too.
+    /// The offset at which the next read of the last partition begins. It may be after offsets
+    /// without a record.
     pub(crate) fn next_offset(&self) -> Option<u64> {
         self.chunks.last().map(|chunk| chunk.next_offset)
     }
@@ -444,9 +446,10 @@ impl Records {
         self.chunks.extend(more.chunks);
     }
 
-    /// Takes at most `count_max` records off the front. All must be of one partition, and have been read together.
+    /// Takes at most `count_max` records off the front. All must be of one partition, and have been
+    /// read together.
     ///
-    /// The first record comes in any case, and others as long as they have `bytes_max` bytes together.
+    /// The first record is always taken, and more as long as all fit into `bytes_max`.
     pub(crate) fn split_to(&mut self, count_max: usize, bytes_max: usize) -> Self {
         let Some(chunk) = self.chunks.last_mut() else {
             return Self::default();

@@ -296,7 +296,8 @@ fn a_batch_that_is_used_again_is_like_a_new_one() {
     }
 }
 
-/// Records with small numbers are decoded in another way than the others. So each field gets many values in its first two bytes.
+/// Records with small numbers are decoded in another way than the others. So each field gets many
+/// values in its first two bytes.
 #[test]
 fn short_records_are_decoded_like_others() {
     let record = Plain {
@@ -305,7 +306,8 @@ fn short_records_are_decoded_like_others() {
         ..Plain::default()
     };
     let batch = build(&[record], TimestampSource::Producer);
-    // The length, the timestamp, the offset, the lengths of key and value, and the count of headers.
+    // The length, the timestamp, the offset, the lengths of key and value, and the count of
+    // headers.
     for at in [0, 3, 4, 5, 77, 149].map(|at| BATCH_HEADER_LEN + at) {
         for (first, second) in
             (0..=255).flat_map(|first| [0, 1, 2, 0x7f, 0x80, 0x81].map(|second| (first, second)))
@@ -356,7 +358,8 @@ fn single_records_are_decoded_like_others() {
     }
 }
 
-/// In a run, only the first record is decoded. A change anywhere in another one has to end the run, or be harmless.
+/// In a run, only the first record is decoded. A change anywhere in another one has to end the run,
+/// or be harmless.
 #[test]
 fn runs_are_decoded_like_other_records() {
     for (key_len, value_len) in [

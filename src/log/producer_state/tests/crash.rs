@@ -1,6 +1,6 @@
 //! Idempotent and transactional producers write to one log, and send batches again. The log is
-//! compacted, truncated and deleted from, its syncs fail, its power is cut, and its file `producers`
-//! is lost, damaged or replaced by an older one.
+//! compacted, truncated and deleted from, its syncs fail, its power is cut, and its file
+//! `producers` is lost, damaged or replaced by an older one.
 //!
 //! There are two oracles. What readers get has to follow from a plain list of all batches. And the
 //! state has to be the one that a replay of the whole log gives.
