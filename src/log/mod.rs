@@ -443,7 +443,6 @@ impl Log {
     ///
     /// # Errors
     /// As [`producers::Producers::check`], besides those of an append.
-
     pub(crate) fn try_append_sealed(
         &self,
         sealed: &mut SealedBatch,

@@ -664,7 +664,6 @@ impl<'a> BatchRef<'a> {
     }
 
     /// The marker in this batch. `None`: it is no control batch, or one of another kind.
-
     pub(crate) fn marker(&self) -> Option<Marker> {
         if !self.is_control() {
             return None;
