@@ -748,6 +748,8 @@ impl Broker {
     ///
     /// Producers, partitions and consumers with assigned partitions fail from then on. Members of groups lose its partitions.
     ///
+    /// This also works if the records are damaged, or, without a cluster, the settings.
+    ///
     #[doc = example!(topic)]
     /// broker.delete_topic("orders")?;
     /// assert_eq!(orders.partition(0).unwrap_err().kind(), ErrorKind::NotFound);
@@ -786,7 +788,13 @@ impl Broker {
     fn remove_topic(&self, name: &str) -> Result<u128> {
         self.check_writable()?;
         let mut topics = self.lock_topics_for(name)?;
-        let Some(topic) = self.find_locked(name, &mut topics)? else {
+        let found = match self.find_locked(name, &mut topics) {
+            Err(error) if error.kind() == ErrorKind::Corrupt => Some(
+                Topic::damaged(&*self.inner.directory, name, &self.inner.shared).ok_or(error)?,
+            ),
+            found => found?,
+        };
+        let Some(topic) = found else {
             let _reservation = self.reserve(name, topics);
             // An earlier deletion may have failed before it was durable.
             let finished = deletion::finish(&*self.inner.directory, name);

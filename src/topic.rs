@@ -37,6 +37,8 @@ pub(crate) const UNNAMED: &str = "~topic-";
 const FILE: &str = "topic";
 const NEW_FILE: &str = "topic-new";
 const FILE_LEN_MAX: u64 = 4096;
+/// No topic gets this id.
+const UNKNOWN_ID: u128 = 0;
 
 /// A topic of a broker. Clones are the same topic.
 ///
@@ -155,6 +157,34 @@ impl Topic {
     /// `NotFound` if there is no topic of this name.
     pub(crate) fn open(parent: &dyn Directory, name: &str, shared: &Arc<Shared>) -> Result<Self> {
         let (directory, id, options) = shared.with_files(|| read(parent, name))?;
+        Ok(Self::new(name, id, directory, options, shared))
+    }
+
+    /// Stands in for a topic whose settings file is damaged, so that it can be deleted. `None`: the
+    /// directory has no such file, and may belong to somebody else.
+    pub(crate) fn damaged(
+        parent: &dyn Directory,
+        name: &str,
+        shared: &Arc<Shared>,
+    ) -> Option<Self> {
+        let directory = parent.open_directory(name).ok()?;
+        directory.open_read_only(FILE).ok()?;
+        Some(Self::new(
+            name,
+            UNKNOWN_ID,
+            directory,
+            TopicOptions::new(),
+            shared,
+        ))
+    }
+
+    fn new(
+        name: &str,
+        id: u128,
+        directory: Arc<dyn Directory>,
+        options: TopicOptions,
+        shared: &Arc<Shared>,
+    ) -> Self {
         let inner = Inner {
             name: name.into(),
             id,
@@ -169,9 +199,9 @@ impl Topic {
             routed: Mutex::default(),
             gone: OnceLock::new(),
         };
-        Ok(Self {
+        Self {
             inner: Arc::new(inner),
-        })
+        }
     }
 
     /// Looks at the settings again, which the writer may have changed. Returns `false` if this topic was deleted.
@@ -530,10 +560,11 @@ impl Topic {
                 .failed_once(Activity::Deletion, &error);
             self.inner.shared.add_left_over(bytes);
         }
+        let id = (self.id() != UNKNOWN_ID).then_some(self.id());
         // If the deletion is not durable, the topic may come back, and then needs its entries.
         if synced.is_ok()
             && let Some(journal) = self.inner.shared.journal.get()
-            && let Err(error) = journal.store.erase_topic(name, self.inner.id)
+            && let Err(error) = journal.store.erase_topic(name, id)
         {
             let health = self.inner.shared.health();
             health.failed_once(Activity::Deletion, &error);

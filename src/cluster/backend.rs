@@ -115,11 +115,7 @@ impl Backend for Handle {
     }
 
     fn delete_topic(&self, broker: &Broker, name: &str) -> Result<()> {
-        // The catalog knows the id also if this broker's settings file is damaged.
-        let topic_id = match node(&self.node)?.context.metadata.id(name) {
-            Some(id) => id,
-            None => broker.topic(name)?.id(),
-        };
+        let topic_id = broker.topic(name)?.id();
         self.apply(Command::DeleteTopic {
             name: name.into(),
             topic_id,

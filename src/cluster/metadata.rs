@@ -101,14 +101,6 @@ impl Metadata {
             .map(|(name, _)| name.clone())
     }
 
-    /// The id of the topic with this name.
-    pub(crate) fn id(&self, name: &str) -> Option<u128> {
-        let topics = self.topics.lock();
-        topics
-            .iter()
-            .find_map(|(id, (other, _))| (**other == *name).then_some(*id))
-    }
-
     /// How many partitions a topic has. `None`: as for [`Metadata::name`].
     pub(crate) fn partition_count(&self, topic_id: u128) -> Option<u32> {
         self.topics.lock().get(&topic_id).map(|(_, count)| *count)

@@ -74,6 +74,20 @@ fn a_damaged_topic_is_listed_without_figures_and_can_be_deleted() {
 }
 
 #[test]
+fn a_topic_with_damaged_settings_can_be_deleted() {
+    let (_dir, data) = with_topic("orders");
+    feed(&data, "produce orders", "1\n").ok();
+    fs::write(data.join("orders/topic"), "annals top").unwrap();
+    assert_eq!(
+        run(&data, "topic delete orders").ok(),
+        "deleted topic orders (its settings are damaged)\n"
+    );
+    assert!(!data.join("orders").exists());
+    run(&data, "topic create orders").ok();
+    assert_eq!(json(&data, "topic list")[0]["record_count"], 0);
+}
+
+#[test]
 fn groups() {
     let (_dir, data) = with_topic("orders");
     assert_eq!(json(&data, "group list"), json!([]));

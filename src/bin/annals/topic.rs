@@ -354,11 +354,26 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
         } => {
             let viewer = data.read()?;
             data.check_is_data(&viewer)?;
-            let topic = user_topic(&viewer, name)?;
-            confirmation.ask(&with_size(&topic))?;
+            let has_damaged_settings = || {
+                viewer
+                    .topic(name)
+                    .is_err_and(|error| error.kind() == annals::ErrorKind::Corrupt)
+            };
+            let topic = (!has_damaged_settings())
+                .then(|| user_topic(&viewer, name))
+                .transpose()?;
+            let damaged = format!("topic {name} (its settings are damaged)");
+            confirmation.ask(&topic.as_ref().map_or(damaged.clone(), with_size))?;
             let deleted = data.change(|broker| {
                 // The topic may have been replaced or filled while the user was asked.
-                let what = with_size(&same_topic(&viewer, &topic)?);
+                let what = match &topic {
+                    Some(topic) => with_size(&same_topic(&viewer, topic)?),
+                    None if has_damaged_settings() => damaged,
+                    None => {
+                        let message = format!("topic {name} has changed meanwhile: try again");
+                        return Err(annals::Error::new(annals::ErrorKind::Conflict, message).into());
+                    }
+                };
                 if *force {
                     broker.force_delete_topic(name)?;
                 } else {

@@ -357,9 +357,11 @@ impl Store {
         self.retire(&names, usize::MAX).map(drop)
     }
 
-    /// Like [`Store::erase`], for a topic whose deletion is durable.
-    pub(crate) fn erase_topic(&self, name: &str, id: u128) -> Result<()> {
-        let matches = |key: &PartitionKey| key.topic_id == id && *key.id.topic == *name;
+    /// Like [`Store::erase`], for a topic whose deletion is durable. Without its id, this
+    /// covers all topics that have had the name.
+    pub(crate) fn erase_topic(&self, name: &str, id: Option<u128>) -> Result<()> {
+        let matches =
+            |key: &PartitionKey| id.is_none_or(|id| key.topic_id == id) && *key.id.topic == *name;
         for facts in self.state.lock().files.values_mut() {
             let entries = facts.partitions.iter_mut().filter(|(key, _)| matches(key));
             entries.for_each(|(_, need)| *need = Need::Synced);
