@@ -24,8 +24,7 @@ pub(super) struct FileBudget {
     open: AtomicUsize,
     /// The option `open_files_max`.
     setting: usize,
-    /// The present limit. It is below the setting after the system has refused to open a file, and
-    /// above the setting while all open files are busy.
+    /// The present limit. It is above the setting while all open files are busy.
     limit: AtomicUsize,
 }
 
@@ -65,20 +64,6 @@ impl FileBudget {
     /// Allows one more file until some are released.
     pub(super) fn overdraw(&self) {
         self.limit.fetch_add(1, Relaxed);
-    }
-
-    /// Lowers the limit after the system has refused to open a file, so that the rest of the
-    /// program can open some.
-    pub(super) fn shrink(&self) {
-        let fewer = self.open.load(Relaxed) * 7 / 8;
-        self.limit.fetch_min(fewer.max(1), Relaxed);
-    }
-
-    /// Raises the limit by one towards the setting, because a log has become idle.
-    pub(super) fn recover(&self) {
-        if self.limit() < self.setting {
-            self.overdraw();
-        }
     }
 }
 

@@ -1123,7 +1123,6 @@ impl Log {
         if self.follower.is_some() {
             // Each waiting caller refreshes the log by itself.
             self.bounds.wake_all();
-            self.shared.files.recover();
             return Ok(None);
         }
         self.shared.check_writable()?;
@@ -1151,7 +1150,6 @@ impl Log {
         let idle = idle.filter(|left| !left.is_zero());
         if idle.is_none() {
             upkeep.seal_and_close()?;
-            self.shared.files.recover();
         }
         let backoff = upkeep.compaction.backoff(self.now());
         drop(upkeep);

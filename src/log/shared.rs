@@ -354,7 +354,6 @@ impl Shared {
         if closed.count() > 0 {
             return true;
         }
-        self.files.shrink();
         let has_closed = self.close_least_recently_used();
         let has_threads = self.schedule.maintenance == Maintenance::Background;
         if !has_closed && has_threads {
