@@ -8,7 +8,7 @@
 //!     read from an offset             Partition::read
 //!     wait for an offset              Partition::poll_readable
 //!     find an offset by time          Partition::offset_for_time
-//!     join and poll a group, commit   Group, OffsetLog
+//!     join and poll a group, commit   Member, Group
 //! ```
 
 mod backend;
@@ -25,11 +25,10 @@ pub(crate) use replicated::Peers;
 pub(crate) use replicated::{CLUSTER_DIRECTORY, WeakBroker};
 
 use crate::clock::Clock;
+use crate::coordinator::TopicFacts;
 use crate::disk::{Directory, Lock, RealDirectory, WriteMode};
 use crate::error::{Reason, unless};
-use crate::group::members::TopicFacts;
-use crate::group::offsets::{Key, OFFSETS_TOPIC};
-use crate::group::{GroupDescription, Groups};
+use crate::group::{self, Effects, GroupDescription, Groups, OFFSETS_TOPIC};
 use crate::health::{Activity, Health, Monitor};
 use crate::log::{Cleanup, Shared, SharedOptions};
 use crate::partition::{Partition, PartitionStats};
@@ -53,8 +52,7 @@ use std::collections::BTreeMap;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
-use std::task::Waker;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 /// A directory has this file while a backup to it is not usable.
@@ -307,7 +305,12 @@ impl BrokerOptions {
         let inner = Arc::new_cyclic(|this| Inner {
             sweep: Sweep::new(this.clone()),
             directory,
-            groups: Groups::new(shared.timer.clone(), shared.schedule.clone(), retention),
+            groups: Groups::new(
+                this.clone(),
+                shared.timer.clone(),
+                shared.schedule.clone(),
+                retention,
+            ),
             shared,
             backend: OnceLock::new(),
             viewed_cluster: OnceLock::new(),
@@ -423,7 +426,7 @@ struct Inner {
     has_unsure_topic: AtomicBool,
     /// A topic could not be read for a group. The schedule has an entry to try it again.
     is_retry_due: AtomicBool,
-    groups: Groups,
+    groups: Arc<Groups>,
     sweep: Arc<Sweep>,
     topology: Topology,
     /// 1 when the broker is closed. Changed under the lock of `topics`.
@@ -439,6 +442,18 @@ impl Work for Inner {
         if !broker.inner.is_retry_due.load(Relaxed) {
             broker.monitor().succeeded(Activity::Open);
         }
+    }
+}
+
+impl group::Topics for Weak<Inner> {
+    fn facts(&self, name: &str) -> Option<TopicFacts> {
+        let inner = self.upgrade()?;
+        Broker { inner }.topic_facts(name)
+    }
+
+    fn offsets_partition(&self, create: bool) -> Result<Option<Partition>> {
+        let inner = self.upgrade().ok_or_else(closed)?;
+        Broker { inner }.offsets_partition(create)
     }
 }
 
@@ -726,8 +741,7 @@ impl Broker {
         let name = topic.name();
         let add_to_groups = |added| {
             self.loaded_groups()?
-                .offsets
-                .add_partitions(&name.into(), topic.id(), added)
+                .add_partitions(name, topic.id(), added)
         };
         let count_before = topic.partition_count();
         let result = topic.alter(change, add_to_groups);
@@ -740,7 +754,7 @@ impl Broker {
                 self.monitor().failed_once(Activity::Commit, &error);
             }
         }
-        members.into_iter().for_each(Waker::wake);
+        members.deliver();
         result
     }
 
@@ -771,15 +785,9 @@ impl Broker {
 
     fn delete_locally(&self, name: &str) -> Result<()> {
         let topic_id = self.remove_topic(name)?;
-        let forgotten = self.loaded_groups().and_then(|Groups { offsets, .. }| {
-            // A copy of the directory has the same id.
-            let keys = offsets.forget(&|_, _, topic| topic == (name, topic_id));
-            if keys.is_empty() {
-                Ok(())
-            } else {
-                offsets.store(keys).map(drop)
-            }
-        });
+        let forgotten = self
+            .loaded_groups()
+            .and_then(|groups| groups.forget_topic(name, topic_id));
         // The topic is gone, also if the broker was closed since. Offsets that are left fit no other topic.
         unless(ErrorKind::Closed, forgotten).map(drop)
     }
@@ -808,7 +816,7 @@ impl Broker {
         let deleted = topic.delete(&*self.inner.directory);
         drop(reservation);
         // Only now, because a waker may need the name.
-        members.into_iter().for_each(Waker::wake);
+        members.deliver();
         topic
             .open_logs()
             .iter()
@@ -962,7 +970,7 @@ impl Broker {
             self.timer().run_all();
         } else if !self.is_read_only() {
             // The disk may have been full when they were committed. If it still is, closing does not fail for that.
-            if let Err(error) = self.store_commits(inner.groups.offsets.unstored()) {
+            if let Err(error) = inner.groups.store_unstored() {
                 self.monitor().failed_once(Activity::Commit, &error);
             }
             inner.sweep.last_step(self);
@@ -1190,12 +1198,7 @@ impl Broker {
     /// `Corrupt` if the committed offsets are damaged, `Closed` if the broker was closed.
     #[doc(alias = "listGroups")]
     pub fn groups(&self) -> Result<Vec<String>> {
-        Ok(self
-            .loaded_groups()?
-            .names()
-            .iter()
-            .map(|name| name.to_string())
-            .collect())
+        Ok(self.loaded_groups()?.names())
     }
 
     /// Describes a group: its members, their partitions, and how far each was read.
@@ -1209,7 +1212,6 @@ impl Broker {
     /// `NotFound` if there is no such group, `InvalidInput` if no group can have this name. Otherwise as for [`Broker::groups`].
     #[doc(alias = "describeGroups")]
     pub fn describe_group(&self, name: &str) -> Result<GroupDescription> {
-        check_name(name)?;
         let mut group = self.loaded_groups()?.describe(name, |partition| {
             let topic = self.find_topic(&partition.topic)?;
             Ok((topic.id(), topic.open_partition(partition.partition)))
@@ -1251,43 +1253,15 @@ impl Broker {
 
     fn forget_group(&self, name: &str) -> Result<()> {
         self.check_writable()?;
-        let groups = self.loaded_groups()?;
-        let forget = || groups.offsets.forget(&|other, _, _| other == name);
-        let forgotten = groups
-            .group(name)?
-            .with(|members, _| members.check_empty(name).map(|()| forget()))?;
-        if forgotten.is_empty() {
-            // An earlier deletion may have failed before it was stored.
-            let unstored = groups
-                .offsets
-                .unstored()
-                .into_iter()
-                .filter(|(group, _)| **group == *name && !self.is_replicated());
-            self.store_commits(unstored.collect())?.wait()?;
-            bail!(NotFound, "there is no group {name}");
-        }
-        groups.offsets.store(forgotten)?.wait()
+        self.loaded_groups()?.delete(name)
     }
 
-    /// The groups. What they have committed is read when it is first needed.
-    pub(crate) fn loaded_groups(&self) -> Result<&Groups> {
+    /// The groups. Their offsets are read when they are first needed.
+    pub(crate) fn loaded_groups(&self) -> Result<&Arc<Groups>> {
         self.check()?;
         self.ensure_groups_to_view()?;
-        self.inner
-            .groups
-            .offsets
-            .load(&|| self.offsets_partition(false))?;
+        self.inner.groups.load()?;
         Ok(&self.inner.groups)
-    }
-
-    /// Stores what was committed under these keys. The first commit creates the log for it.
-    pub(crate) fn store_commits(&self, keys: Vec<Key>) -> Result<Receipt<()>> {
-        if keys.is_empty() {
-            return Ok(Receipt::done(Ok(())));
-        }
-        let offsets = &self.inner.groups.offsets;
-        offsets.load(&|| self.offsets_partition(true))?;
-        offsets.store(keys)
     }
 
     /// The partition with the committed offsets. It does not exist before somebody has committed, or wants to.
@@ -1331,19 +1305,16 @@ impl Broker {
 
     /// Tells the groups that topics have changed.
     fn update_groups(&self) {
-        self.update_groups_silently()
-            .into_iter()
-            .for_each(Waker::wake);
+        self.update_groups_silently().deliver();
     }
 
     /// Like [`Broker::update_groups`], but the caller has to wake the members.
-    fn update_groups_silently(&self) -> Vec<Waker> {
+    fn update_groups_silently(&self) -> Effects {
         // A closed broker finds no topics, but they are not deleted.
-        self.check().map_or(Vec::new(), |()| {
-            self.inner
-                .groups
-                .update_topics(&|name| self.topic_facts(name))
-        })
+        if self.check().is_err() {
+            return Effects::default();
+        }
+        self.inner.groups.update_topics()
     }
 
     /// Fails if the broker was closed, or in a forked child.

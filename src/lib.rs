@@ -111,13 +111,14 @@
 //!     table                   the last value of each key, in memory
 //!     broker                  a directory of topics, the groups, the background threads
 //!     topology                the processes of a broker, and their checkpoints
-//!     group                   members, assignors, committed offsets
+//!     group                   members in this process, assignors, stored offsets
 //!     typed                   a topic with the type and the format of its events
 //!     topic                   name, settings, partitions
 //!     partition               the log: append, sync, read, recover, retain, truncate
 //!     segment                 one file of batches, with its index
 //!     settings                the settings of a topic, their limits and their stored form
 //!     replication             what several brokers decide together
+//!     coordinator             the rules of groups: members, owners, commits
 //!     receipt  schedule       results of pending writes, and background work
 //!     health                  background failures, and the latency of syncs
 //!     record  disk            Kafka's record batch, files and directories
@@ -149,6 +150,7 @@ mod clock;
 #[cfg_attr(test, cfg(feature = "cluster-simulation"))]
 pub mod cluster;
 mod consumer;
+mod coordinator;
 pub mod disk;
 #[cfg(feature = "cli")]
 pub mod dump;
@@ -181,10 +183,9 @@ pub use backup::BackupReport;
 pub use broker::{Broker, BrokerOptions};
 pub use clock::Clock;
 pub use consumer::{Consumer, ConsumerOptions, Delivery, Rebalance, RecordStream, Reset, StartAt};
+pub use coordinator::CommittedOffset;
 pub use error::{Error, ErrorKind, Result};
-pub use group::{
-    Assignor, CommittedOffset, GroupDescription, GroupPartition, GroupState, MemberDescription,
-};
+pub use group::{Assignor, GroupDescription, GroupPartition, GroupState, MemberDescription};
 pub use health::{Activity, Failure, Health, SyncTimes};
 pub use log::RecoveryReport;
 pub use partition::Reader;

@@ -9,8 +9,9 @@
     allow(dead_code, reason = "the cluster uses it")
 )]
 
+use crate::coordinator;
 use crate::receipt::{FirstError, Pending, Stored};
-use crate::record::TopicPartition;
+
 use crate::wait::Watermark;
 use crate::{Error, Result};
 use std::collections::BTreeSet;
@@ -117,31 +118,16 @@ pub(crate) enum Command {
     },
     /// Deletes a topic.
     DeleteTopic { name: Arc<str>, topic_id: u128 },
-    /// Stores offsets of groups, as entries of `__consumer_offsets`. An entry without a value
-    /// deletes an offset.
+    /// Changes the groups.
     ///
-    /// `removals` is how often the members on the sender had been removed when it committed. If
-    /// they were removed again since, the commit is refused. The exception is `is_first`: the group
-    /// had no offset for these partitions, and still has none.
-    Commit {
-        entries: Vec<(Vec<u8>, Option<Vec<u8>>)>,
-        removals: Option<u64>,
-        is_first: bool,
+    /// A command that comes from a timer of the catalog's leader has that leader's epoch, and is
+    /// refused in any other epoch. A leader that was cut off would otherwise expel healthy members.
+    Group {
+        command: coordinator::Command,
+        leader_epoch: Option<u32>,
     },
-    /// Sets the members that a group has on the sender.
-    SetMembers {
-        group: Arc<str>,
-        members: Vec<GroupMember>,
-    },
-    /// Releases partitions, so that members on other brokers can take them.
-    Release {
-        group: Arc<str>,
-        partitions: Vec<TopicPartition>,
-    },
-    /// Removes all group members on a node that has restarted or does not respond.
-    RemoveMembers { node: u64 },
-    /// Adds `millis` to the age of groups without members. Their offsets expire at the age
-    /// `retention`, also in milliseconds.
+    /// Advances the clock of the groups by `millis`. Then the offsets of those groups expire that
+    /// have been idle for `retention`, which is in milliseconds too.
     AgeGroups { millis: u64, retention: u64 },
     /// Forgets the partitions of a topic that was deleted.
     ForgetTopic { topic_id: u128 },
@@ -151,19 +137,6 @@ pub(crate) enum Command {
         seen: Option<BTreeSet<u32>>,
         brokers: BTreeSet<u32>,
     },
-}
-
-/// A member of a group, as the other brokers know it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "cluster", derive(serde::Serialize, serde::Deserialize))]
-pub(crate) struct GroupMember {
-    pub(crate) member_id: String,
-    pub(crate) client_id: Arc<str>,
-    pub(crate) instance_id: Option<Arc<str>>,
-    pub(crate) topics: BTreeSet<Arc<str>>,
-    /// Whether the member has missed its poll deadline. Other members that subscribe to its topics
-    /// get its partitions.
-    pub(crate) is_late: bool,
 }
 
 /// Receives the outcome of a command.

@@ -610,7 +610,7 @@ fn options_that_contradict_each_other_are_refused() {
             new().group("g").subscribe(["t"]).poll_interval_max(NOW),
             "longer than zero",
         ),
-        (new().group("no/name").subscribe(["t"]), "no/name"),
+        (new().group("no\nname").subscribe(["t"]), "no\\nname"),
     ];
     for (options, expected) in cases {
         let error = options.build().unwrap_err();

@@ -18,7 +18,7 @@ mod target;
 use crate::broker::{Broker, UNFINISHED_BACKUP};
 use crate::disk::{Directory, RealDirectory};
 use crate::error::unless;
-use crate::group::offsets::OFFSETS_TOPIC;
+use crate::group::OFFSETS_TOPIC;
 use crate::log::journal::FileName;
 use crate::record::TopicPartition;
 use crate::schedule::{self, Maintenance};

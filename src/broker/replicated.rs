@@ -172,18 +172,13 @@ impl Broker {
         WeakBroker(Arc::downgrade(&self.inner))
     }
 
-    /// Lets all changes go through the cluster from now on. `number` is that of this broker.
+    /// Lets all changes go through the cluster from now on.
     pub(crate) fn replicate(
         &self,
-        number: u32,
         replication: Arc<impl Backend + Replication + 'static>,
     ) -> Result<()> {
-        // What groups have committed while this broker was alone.
-        let groups = self.loaded_groups()?;
-        let _ = groups
-            .offsets
-            .replication
-            .set((number, replication.clone()));
+        // A broker that founds a cluster brings along what its groups have committed.
+        self.loaded_groups()?.replicate(replication.clone());
         self.inner.backend.get_or_init(|| replication);
         for topic in self.open_topics()? {
             self.connect_topic(&topic);
@@ -191,7 +186,7 @@ impl Broker {
         Ok(())
     }
 
-    pub(crate) fn groups_here(&self) -> &Groups {
+    pub(crate) fn groups_here(&self) -> &Arc<Groups> {
         &self.inner.groups
     }
 
@@ -222,7 +217,6 @@ impl Broker {
             }
             result => drop(result?),
         }
-        self.update_groups();
         Ok(())
     }
 
@@ -232,7 +226,6 @@ impl Broker {
         let options = options.partitions(options.partitions.max(topic.partition_count()));
         if options != topic.options() {
             topic.alter(|_| Ok(options), |_| Ok(()))?;
-            self.update_groups();
         }
         Ok(())
     }

@@ -67,7 +67,7 @@ impl Work for UnreadRecords {
                 continue;
             };
             // A group that stays behind is in this range only once, so it causes one warning.
-            for (group, committed) in groups.offsets.within(&partition, topic.id, &offsets) {
+            for (group, committed) in groups.committed_within(&partition, topic.id, &offsets) {
                 tracing::warn!(
                     group = &*group,
                     topic = &*partition.topic,

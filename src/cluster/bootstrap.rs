@@ -88,7 +88,7 @@ impl Bootstrap {
             initial_state(&broker, CATALOG)
         })
         .await?;
-        shard.machine.sync_all_groups()?;
+
         self.shards.insert(shard);
         Ok(())
     }

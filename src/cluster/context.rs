@@ -67,6 +67,8 @@ pub(crate) struct NodeOptions {
 pub(crate) struct Context {
     /// The id of this node. It is never reused, not even by a new directory for the same broker.
     pub(crate) id: u64,
+    /// Counts the starts of this node, this one included.
+    pub(crate) session: u64,
     pub(crate) options: NodeOptions,
     /// The directory `~cluster`.
     pub(crate) directory: Arc<dyn Directory>,
@@ -97,6 +99,7 @@ impl Context {
             .collect();
         Ok(Self {
             id,
+            session,
             directory,
             rpc: Rpc::start(options.transport.clone(), Some(number), first_request)?,
             tasks: Arc::new(Tasks::new(number)),

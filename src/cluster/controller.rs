@@ -11,11 +11,11 @@ use crate::cluster::router::Router;
 use crate::cluster::rpc::REQUEST_TIMEOUT;
 use crate::cluster::shard::{Shard, is_alive};
 use crate::cluster::shards::Shards;
-use crate::cluster::state::State;
-use crate::cluster::state::groups::GroupState;
+
 use crate::cluster::state::shard::PartitionState;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{BrokerInfo, Types, on_disk};
+use crate::coordinator::{self, SessionTimers};
 use crate::replication::{CATALOG, Command, Detached};
 use crate::{Error, ErrorKind, Result};
 use openraft::ChangeMembers;
@@ -30,8 +30,24 @@ const REPLICATION_FACTOR: usize = 3;
 
 /// The longest time between two updates of the age of idle groups.
 const AGE_INTERVAL: Duration = Duration::from_secs(3600);
-/// Group members lose their partitions if their broker does not respond for this long.
-const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The group members on a broker are disconnected if it does not respond for this long.
+pub(super) const BROKER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The timers that the leader of the catalog runs for the groups.
+struct GroupTimers {
+    /// Since when this broker has led with a majority.
+    since: InstantOf<Types>,
+    sessions: SessionTimers,
+}
+
+impl GroupTimers {
+    fn start() -> Self {
+        Self {
+            since: Types::now(),
+            sessions: SessionTimers::default(),
+        }
+    }
+}
 
 /// Administers the cluster, and runs the periodic work of each shard.
 pub(crate) struct Controller {
@@ -318,7 +334,8 @@ impl Controller {
     /// Runs the periodic work of a replica, until it stops or is deleted.
     pub(crate) async fn maintain(self: Arc<Self>, shard: Arc<Shard>) {
         let mut next_maintenance = Types::now() + MAINTENANCE_INTERVAL;
-        let (mut leads_since, mut aged_at) = (Types::now(), Types::now());
+        let mut timers = GroupTimers::start();
+        let mut aged_at = Types::now();
         while self
             .shards
             .get(shard.number)
@@ -334,7 +351,8 @@ impl Controller {
             report("purge the journal", shard.maintain_journal().await);
             if !shard.raft.is_leader() {
                 shard.joining.lock().clear();
-                (leads_since, aged_at) = (Types::now(), Types::now());
+                timers = GroupTimers::start();
+                aged_at = Types::now();
                 // A replica can lose its vote and be removed without learning of it, so it asks to
                 // join again. Only a removal from the catalog is final.
                 if Types::now() >= next_maintenance
@@ -373,7 +391,10 @@ impl Controller {
             };
             report("change the members", changed.unwrap_or_else(late));
             if shard.number == CATALOG {
-                self.expire_members(&shard, &mut leads_since).await;
+                report(
+                    "expire members",
+                    self.expire_members(&shard, &mut timers).await,
+                );
                 report("place the shards", self.place_shards().await);
                 report("expire offsets", self.age_groups(&mut aged_at));
             } else if Types::now() >= next_maintenance {
@@ -388,18 +409,14 @@ impl Controller {
         }
     }
 
-    /// Removes the group members of brokers that have not responded for [`SESSION_TIMEOUT`].
-    async fn expire_members(&self, catalog: &Shard, leads_since: &mut InstantOf<Types>) {
-        let with_members = |state: &State| {
-            state
-                .catalog
-                .groups
-                .values()
-                .flat_map(GroupState::nodes)
-                .collect::<BTreeSet<_>>()
-        };
-        let nodes = catalog.machine.with_state(with_members).await;
-        // Read the metrics last, because waiting for the state may have taken long.
+    /// Disconnects the group members on brokers that have not responded for [`BROKER_TIMEOUT`], and
+    /// expels the static members whose session is over.
+    async fn expire_members(&self, catalog: &Shard, timers: &mut GroupTimers) -> Result<()> {
+        let leader_epoch = Some(catalog.machine.with_state(|state| state.epoch).await);
+        // Waiting for the state may have taken long, and the epoch may be that of the next leader.
+        if !catalog.raft.is_leader() {
+            return Ok(());
+        }
         let metrics = catalog.metrics();
         let voters: Vec<_> = metrics.membership_config.membership().voter_ids().collect();
         if 2 * voters
@@ -410,23 +427,32 @@ impl Controller {
         {
             // Without a majority, it is this broker that is cut off, and another one may lead. So
             // restart the timers.
-            *leads_since = Types::now();
+            *timers = GroupTimers::start();
         }
-        for node in nodes.into_iter().filter(|node| *node != self.context.id) {
+        let broker = self.context.broker.upgrade()?;
+        let coordinator = broker.groups_here().coordinator().lock();
+        let now = Types::now();
+        let mut commands = timers.sessions.update(&coordinator, now - timers.since);
+        let hosts = coordinator.hosts();
+        drop(coordinator);
+        for host in hosts.into_iter().filter(|it| it.node != self.context.id) {
             let heard = metrics
                 .heartbeat
                 .as_ref()
-                .and_then(|heartbeat| heartbeat.get(&node).copied().flatten());
-            if Types::now() - heard.map_or(*leads_since, |heard| (*heard).max(*leads_since))
-                > SESSION_TIMEOUT
-            {
-                // An error means that the catalog has stopped on this broker.
-                let _ = self
-                    .context
-                    .proposals(CATALOG)
-                    .submit(Command::RemoveMembers { node }, Arc::new(Detached));
+                .and_then(|heartbeat| heartbeat.get(&host.node).copied().flatten());
+            let heard = heard.map_or(timers.since, |heard| (*heard).max(timers.since));
+            if now - heard > BROKER_TIMEOUT {
+                commands.push(coordinator::Command::Disconnect(host));
             }
         }
+        commands.into_iter().try_for_each(|command| {
+            let command = Command::Group {
+                command,
+                leader_epoch,
+            };
+            let proposals = self.context.proposals(CATALOG);
+            proposals.submit(command, Arc::new(Detached))
+        })
     }
 
     /// Adds the elapsed time to the age of groups without members, so that their offsets expire.
@@ -437,8 +463,7 @@ impl Controller {
             .broker
             .upgrade()?
             .groups_here()
-            .offsets
-            .retention;
+            .offsets_retention;
         let (now, millis) = (Types::now(), |duration: Duration| {
             duration.as_millis().try_into().unwrap_or(u64::MAX)
         });
@@ -450,7 +475,8 @@ impl Controller {
             *aged_at = now;
             let command = Command::AgeGroups {
                 millis: millis(age),
-                retention: millis(retention),
+                // A group may have become idle up to one step later than this clock has noted.
+                retention: millis(retention.saturating_add(2 * step)),
             };
             self.context
                 .proposals(CATALOG)

@@ -349,7 +349,7 @@ impl Peers for Cluster {
             );
         }
         let handle = Handle::new(self.node.clone(), PROPOSAL_TIMEOUT);
-        broker.replicate(self.options.member.number, handle.clone())?;
+        broker.replicate(handle.clone())?;
         let (cluster, weak, random) = (
             self.clone(),
             broker.downgrade(),

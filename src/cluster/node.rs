@@ -16,7 +16,8 @@ use crate::cluster::shards::Shards;
 use crate::cluster::state::State;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{Types, on_disk};
-use crate::replication::{CATALOG, Command, data_shards, shard_of};
+use crate::coordinator::{Command, Host};
+use crate::replication::{CATALOG, data_shards, shard_of};
 use crate::{Error, Result};
 use openraft::type_config::TypeConfigExt;
 use std::sync::Arc;
@@ -74,6 +75,7 @@ impl Node {
                 );
             }
         }
+        broker.groups_here().set_host(Host { node: id, session });
         let context = Arc::new(Context::start(broker, options, directory, id, session)?);
         let shards = Arc::new(Shards::new(context.clone()));
         let router = Arc::new(Router::new(context.clone(), shards.clone()));
@@ -138,13 +140,15 @@ impl Node {
         self.context.spawn(self.replicas.clone().watch_failures());
         let catalog = self.shards.catalog();
         self.replicas.spawn_tasks(&catalog);
-        // The group members of the previous process are gone. Without a majority, removing them may
-        // fail for some time.
+        // The group members of the previous process are gone. Without a majority, disconnecting
+        // them may fail for some time.
+        let disconnect = Command::Disconnect(Host {
+            node: self.context.id,
+            session: self.context.session - 1,
+        });
         while self
             .context
-            .submit(Command::RemoveMembers {
-                node: self.context.id,
-            })
+            .submit(disconnect.clone().into())
             .await
             .is_err()
         {

@@ -5,10 +5,12 @@
 //! one was applied. So commands keep their order, and proposals grow with the load. A proposal is
 //! sent again until it is applied. The state machine recognizes duplicates by their sequence.
 
+use crate::cluster::codec::Wire;
 use crate::cluster::command::{Proposal, Sender};
 use crate::cluster::metadata::Metadata;
 use crate::cluster::state::Session;
 use crate::cluster::types::Types;
+use crate::coordinator;
 use crate::replication::{Command, Done};
 use crate::wait::{Watermark, sleep_until};
 use crate::{Error, Result};
@@ -60,6 +62,8 @@ struct Queue {
 
 struct Queued {
     command: Command,
+    /// The result of [`len`].
+    len: usize,
     done: Arc<dyn Done>,
     at: InstantOf<Types>,
 }
@@ -73,17 +77,18 @@ struct Sent {
 
 /// Whether a command carries data of the user. The broker itself repeats the others if they fail.
 fn has_data(command: &Command) -> bool {
-    matches!(command, Command::Append { .. } | Command::Commit { .. })
+    match command {
+        Command::Append { .. } => true,
+        Command::Group { command, .. } => matches!(command, coordinator::Command::Commit(_)),
+        _ => false,
+    }
 }
 
 /// The approximate encoded length of a command.
 fn len(command: &Command) -> usize {
     64 + match command {
         Command::Append { batch, .. } => batch.len(),
-        Command::Commit { entries, .. } => entries
-            .iter()
-            .map(|(key, value)| 16 + key.len() + value.as_ref().map_or(0, Vec::len))
-            .sum(),
+        Command::Group { .. } => command.to_bytes().len(),
         _ => 0,
     }
 }
@@ -127,7 +132,7 @@ impl ProposalQueue {
             );
         }
         let mut queue = self.queue.lock();
-        // Only appends are refused. A group submits its members again from within the report of a
+        // Only appends are refused. A group member repeats its command from within the report of a
         // failure, and that has to work.
         let failing = queue
             .failing
@@ -139,6 +144,7 @@ impl ProposalQueue {
         queue.bytes += len;
         queue.waiting.push_back(Queued {
             command,
+            len,
             done,
             at: Types::now(),
         });
@@ -201,12 +207,12 @@ impl ProposalQueue {
         let is_deletion = |command: &Command| matches!(command, Command::DeleteTopic { .. });
         let fits = |queued: &Queued, bytes: usize, last: Option<&Command>| {
             let Some(last) = last else { return true };
-            bytes + len(&queued.command) <= PROPOSAL_BYTES_MAX
+            bytes + queued.len <= PROPOSAL_BYTES_MAX
                 && !is_deletion(&queued.command)
                 && !is_deletion(last)
         };
         while let Some(queued) = queue.pop_if(|queued| fits(queued, bytes, commands.last())) {
-            bytes += len(&queued.command);
+            bytes += queued.len;
             commands.push(queued.command);
             done.push(queued.done);
         }
@@ -294,7 +300,7 @@ impl ProposalQueue {
         while let Some(queued) =
             queue.pop_if(|queued| sent.is_some() || !late.is_empty() || is_late(queued.at))
         {
-            queue.bytes -= len(&queued.command);
+            queue.bytes -= queued.len;
             queue.failures += usize::from(has_data(&queued.command));
             late.push(queued.done);
         }

@@ -28,7 +28,7 @@ use std::time::Duration;
 const REQUESTS_MAX: usize = 10_000;
 /// The first byte of each frame. Brokers with different versions refuse each other. A change that
 /// earlier brokers can live with raises [`LEVEL`](super::types::LEVEL) instead.
-const VERSION: u8 = 7;
+const VERSION: u8 = 8;
 
 /// The header of each frame. It changes only with [`VERSION`], so it is encoded without names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

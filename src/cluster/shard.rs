@@ -17,7 +17,7 @@ use crate::cluster::rpc::{Incoming, REQUEST_TIMEOUT};
 use crate::cluster::state::{Digest, Session, Snapshot, SnapshotMeta, State};
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{BrokerInfo, ClusterId, LIVENESS_TIMEOUT, LogId, Types, Vote, on_disk};
-use crate::group::offsets::{OFFSETS_TOPIC, OffsetLog};
+use crate::group::OFFSETS_TOPIC;
 use crate::log::{Shared, SharedOptions};
 use crate::partition::Partition;
 use crate::receipt::Durability;
@@ -32,7 +32,6 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
 const JOURNAL: &str = "journal";
 /// A learner that lags by at most this many entries can become a voter.
@@ -393,18 +392,10 @@ impl Shard {
             Command::CreateTopic { name, .. } => {
                 check_name(name).is_ok() && **name != *OFFSETS_TOPIC
             }
-            Command::Commit { entries, .. } => self.context.broker.upgrade().is_ok_and(|broker| {
-                // A dry run on offsets in memory shows whether all keys and values can be decoded.
-                OffsetLog::new(broker.upkeep().clone(), Duration::ZERO)
-                    .follow(entries, true)
-                    .is_ok()
-            }),
             Command::Place { shard, .. } => data_shards().contains(shard),
             Command::AlterTopic { .. }
             | Command::DeleteTopic { .. }
-            | Command::SetMembers { .. }
-            | Command::Release { .. }
-            | Command::RemoveMembers { .. }
+            | Command::Group { .. }
             | Command::AgeGroups { .. } => true,
         }
     }

@@ -1,11 +1,11 @@
-//! One partition that a consumer reads, and how the consumer sleeps until one of them has something new.
+//! One partition that a consumer reads, and how the consumer sleeps until one of them has something
+//! new.
 
 use super::options::{ConsumerOptions, Reset, StartAt};
 use super::unfinished::Unfinished;
-
+use crate::coordinator::Ownership;
 use crate::error::unless;
-use crate::group::Group;
-use crate::group::members::{MemberId, Members, Owner};
+use crate::group::{Group, Member};
 use crate::log::{OffsetQuery, Offsets};
 use crate::partition::{Partition, Reader};
 use crate::receipt::{Durability, Receipt};
@@ -25,8 +25,9 @@ const TRIES_MAX: usize = 8;
 #[derive(Default)]
 pub(super) struct Assigned {
     pub(super) partition: TopicPartition,
-    /// What the group says about the partition as long as it belongs to this consumer. `None`: it was assigned by hand.
-    pub(super) owner: Option<Owner>,
+    /// Proves to the group that the partition is still this member's. `None`: it was assigned by
+    /// hand.
+    pub(super) owner: Option<Ownership>,
     pub(super) topic_id: u128,
     /// `None`: it could not be opened yet.
     pub(super) log: Option<Partition>,
@@ -38,7 +39,8 @@ pub(super) struct Assigned {
     pub(super) unfinished: Unfinished,
     /// The position that the group knows.
     pub(super) committed: Option<u64>,
-    /// `committed` may be old: the commit has expired, or the program has moved the position and may have committed by hand.
+    /// `committed` may be old: the commit has expired, or the program has moved the position and
+    /// may have committed by hand.
     pub(super) must_commit: bool,
     /// The log was truncated here, before `position`, after the group had committed that position.
     pub(super) truncated_at: Option<u64>,
@@ -55,7 +57,8 @@ pub(super) struct Assigned {
     pub(super) is_paused: bool,
     /// That of the consumer, once the partition is opened.
     isolation: Isolation,
-    /// Set by the partition when it has something new. `is_idle`: it had nothing when it was last asked.
+    /// Set by the partition when it has something new. `is_idle`: it had nothing when it was last
+    /// asked.
     pub(super) signal: Arc<Signal>,
     pub(super) is_idle: bool,
 }
@@ -63,7 +66,7 @@ pub(super) struct Assigned {
 impl Assigned {
     pub(super) fn new(
         partition: TopicPartition,
-        owner: Option<Owner>,
+        owner: Option<Ownership>,
         sleeper: &Arc<Sleeper>,
     ) -> Self {
         let mut assigned = Self::default();
@@ -85,10 +88,7 @@ impl Assigned {
 
     /// What the group has committed, unless it lies before the log or behind the position.
     pub(super) fn good_commit(&self, group: &Group) -> Option<u64> {
-        let offset = group
-            .offsets
-            .committed(&group.name, &self.partition, self.topic_id)?
-            .offset;
+        let offset = group.committed(&self.partition, self.topic_id)?.offset;
         (self.log.as_ref()?.known_offsets().start..=self.position)
             .contains(&offset)
             .then_some(offset)
@@ -122,16 +122,12 @@ impl Assigned {
         self.log.is_some() && !self.is_cut() && !self.is_gone()
     }
 
-    /// Whether the group knows that the topic was deleted. The member loses the partition with its next poll, and gets no error.
+    /// Whether the group knows that the topic was deleted. The member loses the partition with its
+    /// next poll, and gets no error.
     pub(super) fn is_deleted(&self) -> bool {
-        let check = |owner| {
-            self.signal
-                .sleeper
-                .with_member(|members, _, now| members.check_owner(&self.partition, owner, now))
-        };
-        self.owner
-            .and_then(check)
-            .is_some_and(|owned| owned.is_err_and(|error| error.kind() == ErrorKind::NotFound))
+        let member = self.signal.sleeper.member();
+        let owned = member.zip(self.owner);
+        owned.is_some_and(|(member, ownership)| member.is_deleted(&self.partition, ownership))
     }
 
     /// Whether it is worth reading. Partitions with nothing new cost next to nothing.
@@ -151,11 +147,7 @@ impl Assigned {
         }
         self.isolation = options.isolation;
         let topic = options.broker.find_topic(&self.partition.topic)?;
-        let commit = group.and_then(|group| {
-            group
-                .offsets
-                .last_commit(&group.name, &self.partition, topic.id())
-        });
+        let commit = group.and_then(|group| group.last_commit(&self.partition, topic.id()));
         let committed = commit.as_ref().map(|commit| commit.offset.offset);
         // The program sees this position if the partition cannot be opened now.
         self.position = if let Some(StartAt::Offset(offset)) = self.start {
@@ -276,7 +268,8 @@ impl Assigned {
         self.release();
     }
 
-    /// The bytes of the next record. `None`: there is none now, and the signal is set when that changes.
+    /// The bytes of the next record. `None`: there is none now, and the signal is set when that
+    /// changes.
     pub(super) fn next_len(&mut self, options: &ConsumerOptions) -> Result<Option<usize>> {
         Ok((!self.rest.is_empty() || self.fetch(options)?).then(|| self.rest.first_len()))
     }
@@ -288,7 +281,8 @@ impl Assigned {
         records
     }
 
-    /// Reads until there are records in `rest`. Returns `false` at the end of what the consumer may see.
+    /// Reads until there are records in `rest`. Returns `false` at the end of what the consumer may
+    /// see.
     fn fetch(&mut self, options: &ConsumerOptions) -> Result<bool> {
         self.read_ahead_len = 0;
         for _ in 0..TRIES_MAX {
@@ -301,7 +295,8 @@ impl Assigned {
             };
             match found {
                 Ok(Some(records)) => {
-                    // From now on, the position says what polls have returned. It is no start that could be committed.
+                    // From now on, the position says what polls have returned. It is no start that
+                    // could be committed.
                     self.committed.get_or_insert(self.position);
                     self.read_ahead_len = records.memory_len();
                     self.rest = records;
@@ -331,7 +326,8 @@ impl Assigned {
                     self.seek(start)?;
                     self.announce_reset(options, from_offset, &error);
                     if reset == Reset::Latest && options.commits_start() {
-                        // A later member must not begin at a later end. The consumer commits this place before it reads on.
+                        // A later member must not begin at a later end. The consumer commits this
+                        // place before it reads on.
                         self.committed = None;
                         self.signal.clone().wake();
                         return Ok(false);
@@ -340,7 +336,8 @@ impl Assigned {
                 Err(error) => return Err(error),
             }
         }
-        // It changes all the time. The consumer is woken to try again, because the partition may not do that.
+        // It changes all the time. The consumer is woken to try again, because the partition may
+        // not do that.
         options
             .broker
             .upkeep()
@@ -386,18 +383,13 @@ pub(super) struct Sleeper {
     pub(super) waker: Mutex<Option<Waker>>,
     /// Set by each wake-up, also if nobody waits. A stream looks at it before each record.
     pub(super) was_woken: AtomicBool,
-    /// The group of which the consumer is a member, and its number there.
-    pub(super) member: OnceLock<(Weak<Group>, MemberId)>,
+    /// Set if the consumer is a member of a group.
+    pub(super) member: OnceLock<Weak<Member>>,
 }
 
 impl Sleeper {
-    /// Calls `act` for the consumer as a member of its group. `None`: it is no member.
-    pub(super) fn with_member<T>(
-        &self,
-        act: impl FnOnce(&mut Members, MemberId, Duration) -> T,
-    ) -> Option<T> {
-        let (group, id) = self.member.get()?;
-        Some(group.upgrade()?.with(|members, now| act(members, *id, now)))
+    fn member(&self) -> Option<Arc<Member>> {
+        self.member.get()?.upgrade()
     }
 
     /// Clears `was_woken`. The caller then sees what has caused the wake-ups so far.
@@ -409,9 +401,10 @@ impl Sleeper {
     pub(super) fn stop_waiting(&self) -> Option<Waker> {
         self.waker.lock().as_ref()?;
         let take = || self.waker.lock().take();
-        // Under the lock of the group. Otherwise the member could begin to wait in between, and become late in its sleep.
-        self.with_member(|members, id, now| take().inspect(|_| members.work(id, now)))
-            .unwrap_or_else(take)
+        match self.member() {
+            Some(member) => member.stop_waiting(take),
+            None => take(),
+        }
     }
 }
 

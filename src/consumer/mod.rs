@@ -1,12 +1,12 @@
 //! The consumer: reads partitions that were assigned by hand, or that its group gives to it.
 
 mod assigned;
+mod commits;
 mod delivery;
 mod dispatch;
 mod options;
 mod read_ahead;
-#[cfg(feature = "cluster")]
-mod replicated;
+
 mod stream;
 mod unfinished;
 
@@ -14,16 +14,15 @@ pub use delivery::Delivery;
 pub use options::{ConsumerOptions, Rebalance, Reset, StartAt};
 pub use stream::RecordStream;
 
-use crate::group::members::{Assignment, Members, Owner, lost_while_late, member_id};
-use crate::group::offsets::{Committed, METADATA_LEN_MAX};
-use crate::group::{CommittedOffset, Group};
-use crate::health::Activity;
+use crate::coordinator::{CommittedOffset, Ownership};
+use crate::group::{Assignment, Group, Member};
 use crate::partition::Partition;
-use crate::receipt::{Appended, Receipt, RefusedCommit};
-use crate::record::{RecordRef, Records, TopicPartition};
+use crate::receipt::Receipt;
+use crate::record::{Records, TopicPartition};
 use crate::wait::{Budget, sleep_until};
 use crate::{ErrorKind, Result};
-use assigned::{Assigned, Signal, Sleeper, truncated_since_commit};
+use assigned::{Assigned, Signal, Sleeper};
+use commits::Commits;
 use options::Subscription;
 use read_ahead::{Admission, ReadAhead};
 use std::collections::{BTreeMap, VecDeque};
@@ -53,17 +52,19 @@ use std::time::Duration;
 /// ```
 ///
 /// A commit covers all that polls have returned, so a program has to finish a whole poll before it
-/// commits. A [`RecordStream`] can stop at any record, and adds typed events, retries and dead letters.
+/// commits. A [`RecordStream`] can stop at any record, and adds typed events, retries and dead
+/// letters.
 ///
 /// # Members of a group
 ///
-/// Each partition belongs to one member at a time. A member begins where the group has committed, so each record is handled at least once.
-/// Records that were polled and not committed come again, to this member or to another one.
+/// Each partition belongs to one member at a time. A member begins where the group has committed,
+/// so each record is handled at least once. Records that were polled and not committed come again,
+/// to this member or to another one.
 ///
-/// The partitions of a member change only while it polls, and when it is closed. So it has to poll often: a member that does not poll for
-/// [`poll_interval_max`](ConsumerOptions::poll_interval_max) loses them to other members when these poll, or at once if they are
-/// on other brokers. A consumer that is dropped,
-/// also by a panic, leaves its group at once, unless it has a [`group_instance_id`](ConsumerOptions::group_instance_id).
+/// The partitions of a member change only while it polls, and when it is closed. So it has to poll
+/// often: a member that does not poll for [`poll_interval_max`](ConsumerOptions::poll_interval_max)
+/// loses them to other members when these poll. A consumer that is dropped, also by a panic, leaves
+/// its group at once, unless it has a [`group_instance_id`](ConsumerOptions::group_instance_id).
 ///
 /// # What is not promised
 ///
@@ -71,6 +72,8 @@ use std::time::Duration;
 pub struct Consumer {
     options: ConsumerOptions,
     group: Option<Arc<Group>>,
+    /// `None` if the partitions were assigned by hand.
+    member: Option<Arc<Member>>,
     /// In order.
     partitions: Vec<Assigned>,
     /// The place in `partitions` where the next poll begins.
@@ -79,12 +82,10 @@ pub struct Consumer {
     /// Set by the program to end a poll.
     wakeup: Arc<Signal>,
     next_auto_commit: Duration,
-    /// Where the group begins could not be stored. Each poll tries it again.
-    has_unstored_start: bool,
+    commits: Commits,
     /// The offsets of the group had expired when this consumer was built.
     found_expired: bool,
-    #[cfg(feature = "cluster")]
-    sent: replicated::SentCommits,
+
     /// The timer wakes this consumer at this time, or has done so.
     alarm: Duration,
     budget: Budget,
@@ -99,15 +100,19 @@ impl Consumer {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// - `OutOfRange`: a position is not in its partition, and the [reset policy](ConsumerOptions::reset_beyond_end) is [`Reset::Error`].
+    /// - `OutOfRange`: a position is not in its partition, and the [reset
+    ///   policy](ConsumerOptions::reset_beyond_end) is [`Reset::Error`].
     /// - `Corrupt`: stored records are damaged.
     /// - `NotFound`: a topic that was assigned by hand was deleted.
-    /// - `Fenced`: an automatic commit came too late, or another consumer has the same `group_instance_id`.
+    /// - `Fenced`: an automatic commit came too late, or another consumer has the same
+    ///   `group_instance_id`.
     /// - `Poisoned`: a partition has stopped after a failed write. What it has is returned first.
     /// - `InvalidInput`: an assignor of the program has failed.
+    /// - `Conflict`, `TooLarge`: a cluster has refused the member. See [`ConsumerOptions::build`].
     /// - `Closed`: the broker was closed.
     ///
-    /// After an error about one partition, its position is the same, and the next poll goes on with the others.
+    /// After an error about one partition, its position is the same, and the next poll goes on with
+    /// the others.
     pub fn poll(&mut self, timeout: Duration) -> Result<Records> {
         let found = self.look()?;
         if found.is_some() || timeout.is_zero() {
@@ -120,8 +125,9 @@ impl Consumer {
 
     /// Returns the next records in async code, without a time limit.
     ///
-    /// Dropping the future loses no record. Files are opened and read on the calling thread. It also waits for a sync when a group first
-    /// stores where it begins, for example at [`StartAt::Latest`].
+    /// Dropping the future loses no record. Files are opened and read on the calling thread. It
+    /// also waits for a sync when a group first stores where it begins, for example at
+    /// [`StartAt::Latest`].
     ///
     #[doc = example!(consumer)]
     /// # let task = std::pin::pin!(async {
@@ -149,8 +155,8 @@ impl Consumer {
     ///
     /// For a `futures::Stream` of single records, see [`RecordStream`].
     ///
-    /// During a backlog, this returns `Pending` now and then and wakes the task at once, so that other
-    /// tasks can run. [`poll`](Self::poll) without a timeout never does that.
+    /// During a backlog, this returns `Pending` now and then and wakes the task at once, so that
+    /// other tasks can run. [`poll`](Self::poll) without a timeout never does that.
     ///
     #[doc = example!(consumer)]
     /// let mut context = std::task::Context::from_waker(std::task::Waker::noop());
@@ -198,7 +204,7 @@ impl Consumer {
                     Arc::downgrade(&self.sleeper),
                 );
             }
-            self.sleeper.with_member(|members, id, _| members.wait(id));
+            self.member.iter().for_each(|member| member.wait());
             if self.sleeper.waker.lock().is_some() {
                 return None;
             }
@@ -211,14 +217,15 @@ impl Consumer {
             *self.sleeper.waker.lock() = Some(waker.clone());
             self.options.broker.check()?;
             self.follow_group(true)?;
-            self.sleeper.with_member(|members, id, _| members.wait(id));
+            self.member.iter().for_each(|member| member.wait());
             if self.sleeper.waker.lock().is_some() {
                 return Ok(());
             }
         }
     }
 
-    /// Returns records, or nothing because the program has woken the consumer. `None`: it has to wait.
+    /// Returns records, or nothing because the program has woken the consumer. `None`: it has to
+    /// wait.
     fn look(&mut self) -> Result<Option<Records>> {
         if self.wakeup.take() {
             return Ok(Some(Records::default()));
@@ -231,26 +238,10 @@ impl Consumer {
     /// What a poll does before it reads: it follows the group, and commits if that is due.
     fn follow(&mut self) -> Result<()> {
         self.options.broker.check()?;
-        if let Some(group) = self.group.as_ref().filter(|_| self.has_unstored_start) {
-            let keys = group
-                .offsets
-                .partitions(&group.name)
-                .into_iter()
-                .map(|partition| (group.name.clone(), Some(partition)));
-            self.has_unstored_start = self
-                .options
-                .broker
-                .store_commits(keys.collect())
-                .and_then(Receipt::wait)
-                .is_err();
-        }
         self.follow_group(true)?;
-        #[cfg(feature = "cluster")]
         self.follow_commits();
-        if self
-            .group
-            .as_ref()
-            .is_some_and(|group| group.timer.clock.now() >= self.next_auto_commit)
+        if self.options.auto_commit_every.is_some()
+            && self.options.broker.clock().now() >= self.next_auto_commit
         {
             // What earlier polls have returned counts as done now.
             self.commit_automatically()?;
@@ -325,7 +316,8 @@ impl Consumer {
                     self.commit_start()
                 }
                 Ok(None) => {}
-                // Only the first record of a partition may exceed its limit, and only the first one of the poll that of the poll.
+                // Only the first record of a partition may exceed its limit, and only the first one
+                // of the poll that of the poll.
                 Ok(Some(len)) if len > bytes_max && bytes_max < partition_bytes_max => {}
                 Ok(Some(len)) if len > bytes_left && !records.is_empty() => break,
                 Ok(Some(_)) => {
@@ -347,72 +339,56 @@ impl Consumer {
 
     /// Gives up partitions as the group says, and takes over new ones if the consumer goes on.
     fn follow_group(&mut self, goes_on: bool) -> Result<()> {
-        let (mut result, mut late) = (Ok(()), None);
-        loop {
-            let Some(polled) = self.sleeper.with_member(Members::poll) else {
-                return result;
-            };
-            if polled
-                .as_ref()
-                .is_err_and(|error| error.kind() == ErrorKind::Fenced)
-            {
-                self.lose(|_| true);
-                return polled.map(drop);
+        let mut result = Ok(());
+        while let Some(polled) = self.member.as_ref().and_then(|it| it.poll().transpose()) {
+            let assignment = polled.inspect_err(|error| {
+                if error.kind() == ErrorKind::Fenced {
+                    self.lose(|_| true);
+                }
+            })?;
+            let member = self.member.clone().expect("only a member gets assignments");
+            // The partitions are lost, whatever happens next.
+            result = result.and(self.lose_unowned(&member, &assignment));
+            if let Some(rule @ Subscription::Matching(_)) = self.options.subscription.clone() {
+                // After an error, the next poll has to get the assignment again.
+                let is_new = self.set_subscription(rule);
+                if is_new.inspect_err(|_| member.repeat_news())? {
+                    continue;
+                }
             }
-            let Some(Assignment {
-                owned,
-                revoked,
-                late_by,
-            }) = polled?
-            else {
-                return result;
-            };
-            late = late_by.or(late);
-            // After an error, the next poll has to get the assignment again.
-            if let Some(rule @ Subscription::Matching(_)) = self.options.subscription.clone()
-                && self.set_subscription(rule).inspect_err(|_| {
-                    _ = self.sleeper.with_member(|members, id, _| members.call(id))
-                })?
-            {
-                continue;
-            }
-            let is_owned = |partition: &TopicPartition, owner| {
-                owned.binary_search(&(partition.clone(), owner)).is_ok()
-            };
-            let lost = self.lose(|assigned| {
-                assigned
-                    .owner
-                    .is_some_and(|owner| !is_owned(&assigned.partition, owner))
-            });
-            let unfinished = lost
-                .iter()
-                .find(|assigned| self.options.auto_commit_every.is_some() && assigned.is_behind());
-            if let Some((assigned, late_by)) = unfinished.zip(late.take()) {
-                // Without this error, the program would not hear that its work will be done again.
-                result = result.and(Err(lost_while_late(
-                    &assigned.partition,
-                    late_by,
-                    self.options.poll_interval_max,
-                )));
-            }
-            if revoked.is_empty() {
-                result = if goes_on {
-                    result.and(self.take_over(owned))
-                } else {
-                    result
-                };
-            } else {
+            let Assignment {
+                mut owned, revoked, ..
+            } = assignment;
+            if !revoked.is_empty() {
                 // Some may go to another member before this one has begun with them.
-                let begun: Vec<_> = revoked
-                    .iter()
-                    .filter(|partition| self.find(partition).is_ok())
-                    .cloned()
-                    .collect();
+                let mut begun = revoked.clone();
+                begun.retain(|partition| self.find(partition).is_ok());
                 result = result.and(self.give_up(&begun));
-                self.sleeper.with_member(|members, id, _| {
-                    members.release(id, |one| revoked.binary_search(one).is_ok())
-                });
+                owned.retain(|(partition, _)| revoked.binary_search(partition).is_ok());
+                member.release(owned);
+            } else if goes_on {
+                result = result.and(self.take_over(owned));
             }
+        }
+        result
+    }
+
+    /// Removes the partitions that the member has not owned without a break.
+    ///
+    /// # Errors
+    /// `Fenced` if the member was late, and has lost work that it would have committed
+    /// automatically. Otherwise the program would not hear that this work will be done again.
+    fn lose_unowned(&mut self, member: &Member, assignment: &Assignment) -> Result<()> {
+        let lost = self.lose(|assigned| {
+            let owned = assigned.owner.map(|it| (assigned.partition.clone(), it));
+            owned.is_some_and(|owned| assignment.owned.binary_search(&owned).is_err())
+        });
+        let unfinished = lost.iter().find(|assigned| assigned.is_behind());
+        match unfinished.zip(assignment.late_by) {
+            Some((assigned, late_by)) if self.options.auto_commit_every.is_some() => {
+                Err(member.lost_while_late(&assigned.partition, late_by))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -432,7 +408,8 @@ impl Consumer {
         lost
     }
 
-    /// Commits, and stops to read these partitions, which are in order. They still have to be released.
+    /// Commits, and stops to read these partitions, which are in order. They still have to be
+    /// released.
     fn give_up(&mut self, partitions: &[TopicPartition]) -> Result<()> {
         let committed = self.commit_automatically();
         if !partitions.is_empty() {
@@ -443,8 +420,9 @@ impl Consumer {
         committed
     }
 
-    /// Begins to read the partitions that are new. `owned` is in order, and includes all that the consumer reads already.
-    fn take_over(&mut self, owned: Vec<(TopicPartition, Owner)>) -> Result<()> {
+    /// Begins to read the partitions that are new. `owned` is in order, and includes all that the
+    /// consumer reads already.
+    fn take_over(&mut self, owned: Vec<(TopicPartition, Ownership)>) -> Result<()> {
         if owned.len() == self.partitions.len() {
             return Ok(());
         }
@@ -455,7 +433,8 @@ impl Consumer {
                 .next_if(|kept| kept.partition == partition)
                 .unwrap_or_else(|| {
                     let mut new = Assigned::new(partition, Some(owner), &self.sleeper);
-                    // If it cannot be opened now, the poll that reads it tries again. But by then, the log may have a later end.
+                    // If it cannot be opened now, the poll that reads it tries again. But by then,
+                    // the log may have a later end.
                     let error = new.open(&self.options, self.group.as_ref()).err();
                     if error.is_some()
                         && self.options.start_at != StartAt::Earliest
@@ -479,46 +458,6 @@ impl Consumer {
         }
         self.commit_start();
         failure.map_or(Ok(()), Err)
-    }
-
-    /// Commits where the group begins in a partition. If that is its end, a later member must not begin at a later end, also after a crash. It
-    /// counts also if the disk is full.
-    fn commit_start(&mut self) {
-        for assigned in self
-            .partitions
-            .iter_mut()
-            .filter(|assigned| assigned.committed.is_none())
-        {
-            // After a reset, what the group has committed may still be good.
-            assigned.committed = self
-                .group
-                .as_ref()
-                .and_then(|group| assigned.good_commit(group));
-        }
-        // If the last records are lost in a failed sync, the next commit is lost with them. Then this one counts.
-        let durable_starts = self
-            .partitions
-            .iter()
-            .filter_map(|assigned| assigned.durable_start());
-        let _ = self.commit_offsets(durable_starts).wait();
-        let committed = self.commit_where(|assigned| assigned.committed.is_none());
-        #[cfg(feature = "cluster")]
-        if self.options.broker.is_replicated() {
-            return self.watch_start(committed.unwrap_or_else(|error| Receipt::done(Err(error))));
-        }
-        // An earlier member may have failed, too.
-        let is_behind = |group: &Arc<Group>| group.offsets.is_behind(&group.name);
-        let stored = committed.and_then(Receipt::wait);
-        if let Err(error) = &stored
-            && !self.options.broker.is_read_only()
-        {
-            self.options
-                .broker
-                .monitor()
-                .failed_once(Activity::Commit, error);
-        }
-        let has_failed = stored.is_err() || self.group.as_ref().is_some_and(is_behind);
-        self.has_unstored_start |= has_failed && !self.options.broker.is_read_only();
     }
 
     /// The place of a partition in `partitions`.
@@ -558,7 +497,8 @@ impl Consumer {
 
     /// Moves the position to an offset, a time, the start or the end.
     ///
-    /// If the offset is not in the partition, the next poll treats it by the [reset policy](ConsumerOptions::reset_beyond_end).
+    /// If the offset is not in the partition, the next poll treats it by the [reset
+    /// policy](ConsumerOptions::reset_beyond_end).
     ///
     #[doc = example!(consumer)]
     /// consumer.seek(("orders", 0), StartAt::Latest)?;
@@ -568,7 +508,8 @@ impl Consumer {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `NotFound` if the partition does not belong to this consumer. Otherwise as [`Topic::partition`](crate::Topic::partition) and
+    /// `NotFound` if the partition does not belong to this consumer. Otherwise as
+    /// [`Topic::partition`](crate::Topic::partition) and
     /// [`Partition::offset_for_time`](crate::Partition::offset_for_time).
     pub fn seek(
         &mut self,
@@ -623,7 +564,8 @@ impl Consumer {
 
     /// The number of offsets between each position and the end of its partition.
     ///
-    /// Where records were removed, fewer are left than this. A partition that could not be opened is left out.
+    /// Where records were removed, fewer are left than this. A partition that could not be opened
+    /// is left out.
     /// A member of a group has no partitions before its first poll. For the lag of the whole group,
     /// see [`Broker::describe_group`](crate::Broker::describe_group).
     ///
@@ -643,262 +585,6 @@ impl Consumer {
         self.partitions.iter().filter_map(lag).collect()
     }
 
-    /// Commits the positions of all partitions: everything that polls have returned.
-    ///
-    /// The commit counts at once. The receipt is done when it is durable, and so are the records before it. Many commits share a sync.
-    ///
-    /// To stop in the middle of a poll, use [`commit_through`](Self::commit_through), or read with a
-    /// [`RecordStream`], which commits only what was acknowledged.
-    ///
-    #[doc = example!(consumer)]
-    /// consumer.poll(Duration::ZERO)?;
-    /// consumer.commit().wait()?;
-    /// let mut next = broker.consumer().group("billing").subscribe(["orders"]).build()?;
-    /// assert!(next.poll(Duration::ZERO)?.is_empty());
-    #[doc = example!(end)]
-    ///
-    /// # Errors
-    /// Through the receipt:
-    /// - `Fenced`: the member was late, and another one has a partition now. The message says how long it was away.
-    /// - `InvalidInput`: the consumer has no group. `Conflict`: it is not a member, and the group has members.
-    /// - `NotFound`: a topic was deleted, or a partition does not belong to this consumer.
-    /// - `OutOfRange`: the position is beyond the end of the partition.
-    /// - `Unavailable`: a partition is not open yet.
-    /// - `NoSpace`, `Poisoned`, `Io`: the commit cannot be stored.
-    #[doc(alias = "commitSync")]
-    #[doc(alias = "commitAsync")]
-    pub fn commit(&self) -> Receipt<()> {
-        let open = self
-            .partitions
-            .iter()
-            .filter(|assigned| assigned.log.is_some());
-        self.commit_offsets(
-            open.map(|assigned| (assigned.partition.clone(), assigned.finished_end())),
-        )
-    }
-
-    /// Commits one record and all before it in its partition.
-    ///
-    #[doc = example!(consumer)]
-    /// let records = consumer.poll(Duration::ZERO)?;
-    /// consumer.commit_through(&records.first().unwrap()).wait()?; // only "a" is done
-    /// assert_eq!(consumer.committed(("orders", 0))?, Some(1.into()));
-    #[doc = example!(end)]
-    ///
-    /// # Errors
-    /// As [`commit`](Self::commit). `NotFound` also for a record of a deleted topic, or one that another [`Broker`](crate::Broker) has read.
-    pub fn commit_through(&self, record: &RecordRef<'_>) -> Receipt<()> {
-        let partition = record.topic_partition();
-        let log = self
-            .find(partition)
-            .ok()
-            .and_then(|index| self.partitions[index].log.as_ref());
-        if log.is_some_and(|log| !log.is_of_same_topic(record)) {
-            return Receipt::done(Err(error!(
-                NotFound,
-                "the record is not of {partition}, but of another topic with this name"
-            )));
-        }
-        self.commit_offsets([(partition.clone(), record.offset() + 1)])
-    }
-
-    /// Commits these offsets.
-    ///
-    /// Each is the offset of the next record to read, and can have a text beside it.
-    ///
-    /// ```
-    /// # use annals::{Broker, CommittedOffset, Record, TopicOptions};
-    /// # use std::time::Duration;
-    /// # let broker = Broker::options().open_in_memory()?;
-    /// # let orders = broker.create_topic("orders", TopicOptions::new())?;
-    /// # orders.partition(0)?.append([Record::new("a"), Record::new("b")]).wait()?;
-    /// let mut billing = broker.consumer().group("billing").subscribe(["orders"]).build()?;
-    /// billing.poll(Duration::from_secs(5))?;
-    /// billing.commit_offsets([(("orders", 0), 1)]).wait()?;
-    /// billing.commit_offsets([(("orders", 0), CommittedOffset::new(2).metadata("by anna"))]).wait()?;
-    /// assert_eq!(billing.committed(("orders", 0))?.map(|committed| committed.offset), Some(2));
-    /// # Ok::<(), annals::Error>(())
-    /// ```
-    ///
-    /// # Errors
-    /// As [`commit`](Self::commit). `TooLarge` if a text has more than 4,096 bytes.
-    pub fn commit_offsets<P: Into<TopicPartition>, O: Into<CommittedOffset>>(
-        &self,
-        offsets: impl IntoIterator<Item = (P, O)>,
-    ) -> Receipt<()> {
-        let offsets = offsets
-            .into_iter()
-            .map(|(partition, offset)| (partition.into(), offset.into()));
-        self.begin_commit(offsets.collect())
-            .and_then(|stored| stored)
-            .unwrap_or_else(|error| RefusedCommit::receipt(error, self.options.broker.monitor()))
-    }
-
-    /// Commits offsets, or fails if that is not allowed. After the inner error, the commit counts but is not stored.
-    fn begin_commit(
-        &self,
-        offsets: Vec<(TopicPartition, CommittedOffset)>,
-    ) -> Result<Result<Receipt<()>>> {
-        self.options.broker.check()?;
-        let group = self.group()?;
-        let (mut owners, mut commits) = (Vec::new(), Vec::with_capacity(offsets.len()));
-        for (partition, offset) in offsets {
-            let assigned = &self.partitions[self.find(&partition)?];
-            let (Some(log), Some(reader)) = (&assigned.log, &assigned.reader) else {
-                bail!(
-                    Unavailable,
-                    "{partition} is not open yet, and nothing of it can be committed"
-                );
-            };
-            if assigned.owner.is_none() && assigned.is_gone() {
-                bail!(NotFound, "{partition} is gone: its topic was deleted");
-            }
-            let mut end = log.known_offsets().end;
-            if offset.offset > end && log.is_replicated() {
-                // This broker may know less of the log than the group has read on another one.
-                end = match assigned.position {
-                    position if position >= offset.offset => position,
-                    _ => log.log_end_offset(),
-                };
-            }
-            let len = offset.metadata.len();
-            if offset.offset > end {
-                bail!(
-                    OutOfRange,
-                    "offset {} cannot be committed: {partition} ends at {end}",
-                    offset.offset
-                );
-            }
-            if let Some(cut) = assigned.truncated_at.filter(|cut| *cut < offset.offset) {
-                // A new commit would hide the truncation from the next consumer.
-                return Err(truncated_since_commit(cut, assigned.position).at(&partition));
-            }
-            if len > METADATA_LEN_MAX {
-                bail!(
-                    TooLarge,
-                    "a commit with a text of {len} bytes: the limit is {METADATA_LEN_MAX}"
-                );
-            }
-            let records = Appended {
-                offset: 0,
-                next_offset: offset.offset,
-                truncations: reader.truncations(),
-            };
-            owners.extend(assigned.owner.map(|owner| (partition.clone(), owner)));
-            commits.push((
-                partition,
-                Committed {
-                    topic_id: assigned.topic_id,
-                    revision: reader.revision_at(offset.offset),
-                    offset,
-                },
-                (log.clone(), records),
-            ));
-        }
-        if commits.is_empty() {
-            return Ok(Ok(Receipt::done(Ok(()))));
-        }
-        // Otherwise they would count in this process.
-        self.options.broker.check_writable()?;
-        // Under the lock of the group, so that no other member gets a partition in between.
-        let check = |members: &Members, now| {
-            if self.sleeper.member.get().is_none() {
-                members.check_empty(&group.name)?;
-            }
-            owners
-                .iter()
-                .try_for_each(|(partition, owner)| members.check_owner(partition, *owner, now))
-        };
-        #[cfg(feature = "cluster")]
-        if self.options.broker.is_replicated() {
-            return group.with(|members, now| {
-                check(members, now).map(|()| self.send_commit(group, commits))
-            });
-        }
-        let keys = group.with(|members, now| {
-            check(members, now)?;
-            let keys = group.offsets.commit(&group.name, commits);
-            if members.is_empty() {
-                // The group is forgotten some time after its last commit.
-                group.offsets.set_has_members(&group.name, false);
-            }
-            Ok(keys)
-        });
-        keys.map(|keys| self.options.broker.store_commits(keys))
-    }
-
-    /// Commits what polls have returned, if the program has asked for that.
-    fn commit_automatically(&mut self) -> Result<()> {
-        let Some(interval) = self.options.auto_commit_every else {
-            return Ok(());
-        };
-        let group = self.group()?.clone();
-        self.next_auto_commit = group.timer.clock.now().saturating_add(interval);
-        if self
-            .partitions
-            .iter()
-            .any(|assigned| assigned.log.is_some() && assigned.committed.is_none())
-        {
-            self.commit_start();
-        }
-        for assigned in self
-            .partitions
-            .iter_mut()
-            .filter(|assigned| assigned.owner.is_none() && assigned.log.is_some())
-        {
-            // Without members, the offsets can expire while the consumer waits.
-            let needs_commit = assigned.position > 0 || self.options.start_at != StartAt::Earliest;
-            assigned.must_commit |= needs_commit
-                && group
-                    .offsets
-                    .committed(&group.name, &assigned.partition, assigned.topic_id)
-                    .is_none();
-        }
-        #[cfg(feature = "cluster")]
-        if self.options.broker.is_replicated() {
-            return self.commit_on_all();
-        }
-        // Also if there is nothing new to commit.
-        group.offsets.renew(&group.name);
-        // It is in the log already when this returns.
-        self.commit_where(Assigned::is_behind).map(drop)
-    }
-
-    /// Commits the positions of some partitions. The commit is in the page cache when this returns, if its records are durable.
-    fn commit_where(&mut self, is_wanted: impl Fn(&Assigned) -> bool) -> Result<Receipt<()>> {
-        self.options.broker.check()?;
-        // If a log was truncated or deleted, the next poll says so. The others are committed all the same.
-        let is_wanted = |assigned: &Assigned| is_wanted(assigned) && assigned.can_commit();
-        // Other threads may finish records meanwhile, so each offset is taken once.
-        let mut wanted: Vec<_> = (0..self.partitions.len())
-            .filter(|index| is_wanted(&self.partitions[*index]))
-            .map(|index| (index, self.partitions[index].finished_end()))
-            .collect();
-        if wanted.is_empty() {
-            return Ok(Receipt::done(Ok(())));
-        }
-        let position = |&(index, offset): &(usize, u64)| {
-            (self.partitions[index].partition.clone(), offset.into())
-        };
-        let stored = loop {
-            match self.begin_commit(wanted.iter().map(position).collect()) {
-                // A topic was deleted just now.
-                Err(_)
-                    if wanted
-                        .extract_if(.., |(index, _)| self.partitions[*index].is_deleted())
-                        .count()
-                        > 0 => {}
-                begun => break begun?,
-            }
-        };
-        // Also if it cannot be stored now: it counts, and the next commit stores it.
-        for (index, offset) in wanted {
-            let assigned = &mut self.partitions[index];
-            (assigned.committed, assigned.must_commit) = (Some(offset), false);
-        }
-        stored
-    }
-
     /// The offset that the group has committed for a partition, by any member.
     ///
     #[doc = example!(consumer)]
@@ -909,8 +595,8 @@ impl Consumer {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `NotFound` if there is no such topic. `InvalidInput` if the consumer has no group. Otherwise as for
-    /// [`Broker::groups`](crate::Broker::groups).
+    /// `NotFound` if there is no such topic. `InvalidInput` if the consumer has no group. Otherwise
+    /// as for [`Broker::groups`](crate::Broker::groups).
     pub fn committed(
         &self,
         partition: impl Into<TopicPartition>,
@@ -918,11 +604,8 @@ impl Consumer {
         let (group, partition) = (self.group()?, partition.into());
         let topic_id = self.options.broker.find_topic(&partition.topic)?.id();
         // If this broker only reads, the writer may have committed more.
-        Ok(self.options.broker.loaded_groups()?.offsets.committed(
-            &group.name,
-            &partition,
-            topic_id,
-        ))
+        self.options.broker.loaded_groups()?;
+        Ok(group.committed(&partition, topic_id))
     }
 
     /// Whether the group's offsets had expired when this consumer was built, or have since.
@@ -940,9 +623,8 @@ impl Consumer {
     #[doc = example!(end)]
     pub fn offsets_have_expired(&self) -> bool {
         // In a forked child, nobody would release the lock of the offsets.
-        let has_expired = |group: &Arc<Group>| {
-            self.options.broker.check_process().is_ok() && group.offsets.has_expired(&group.name)
-        };
+        let has_expired =
+            |group: &Arc<Group>| self.options.broker.check_process().is_ok() && group.has_expired();
         self.found_expired || self.group.as_ref().is_some_and(has_expired)
     }
 
@@ -955,7 +637,8 @@ impl Consumer {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `InvalidInput` if the consumer is no member of a group. `Fenced` if another one has replaced it.
+    /// `InvalidInput` if the consumer is no member of a group. `Fenced` if another one has replaced
+    /// it.
     pub fn subscribe<N: Into<Arc<str>>>(
         &mut self,
         topics: impl IntoIterator<Item = N>,
@@ -986,16 +669,16 @@ impl Consumer {
 
     /// The id of this member in its group. `None`: it is no member.
     ///
+    /// The member gets a new id if a cluster has removed it because its broker did not respond.
+    ///
     #[doc = example!(orders)]
     /// let member = broker.consumer().group("billing").subscribe(["orders"]).build()?;
     /// assert_eq!(member.member_id().unwrap(), broker.describe_group("billing")?.members[0].member_id);
     /// assert_eq!(broker.consumer().assign([("orders", 0)]).build()?.member_id(), None);
     #[doc = example!(end)]
     pub fn member_id(&self) -> Option<String> {
-        self.sleeper
-            .member
-            .get()
-            .map(|(_, id)| member_id(&self.options.client_id, *id))
+        self.options.broker.check_process().ok()?;
+        Some(self.member.as_ref()?.id().to_string())
     }
 
     /// A waker that ends a poll from another thread. The poll returns no records.
@@ -1022,9 +705,11 @@ impl Consumer {
     ///
     /// They get them at once, or after the `session_timeout` if this member is static.
     ///
-    /// First, the consumer commits what polls have returned if it [commits automatically](ConsumerOptions::auto_commit_every), and calls the
-    /// [rebalance function](ConsumerOptions::on_rebalance). It returns when all commits are durable. A consumer that is dropped leaves its
-    /// group as well, but commits nothing: the work on its last records may have ended in a panic.
+    /// First, the consumer commits what polls have returned if it [commits
+    /// automatically](ConsumerOptions::auto_commit_every), and calls the [rebalance
+    /// function](ConsumerOptions::on_rebalance). It returns when all commits are durable. A
+    /// consumer that is dropped leaves its group as well, but commits nothing: the work on its last
+    /// records may have ended in a panic.
     /// So after a loop that has stopped in the middle of a poll, drop the consumer instead.
     ///
     #[doc = example!(topic)]
@@ -1054,38 +739,19 @@ impl Consumer {
     /// Does the work of `close`. The consumer has no partitions afterwards.
     fn leave(&mut self) -> Result<()> {
         self.options.broker.check_process()?;
-        #[cfg(feature = "cluster")]
         self.forget_lost_commits();
         // What was lost since the last poll can neither be committed nor given up.
         let lost = self.follow_group(false);
-        #[cfg(feature = "cluster")]
-        self.commit_start_again();
+        self.follow_commits();
         let lost = if self.options.auto_commit_every.is_some() {
             lost
         } else {
             Ok(())
         };
         let committed = self.give_up(&self.assignment()).and(lost);
-        // The log then also says since when the group is empty.
-        self.sleeper.with_member(Members::leave);
-        #[cfg(feature = "cluster")]
-        if self.options.broker.is_replicated() {
-            return committed.and(self.wait_for_commits());
-        }
-        let Some(group) = self
-            .group
-            .as_ref()
-            .filter(|_| !self.options.broker.is_read_only())
-        else {
-            return committed;
-        };
-        let keys = group
-            .offsets
-            .partitions(&group.name)
-            .into_iter()
-            .map(|partition| (group.name.clone(), Some(partition)));
-        let stored = self.options.broker.store_commits(keys.collect());
-        committed.and(stored.and_then(Receipt::wait))
+        // Leave first, so that the log also says since when the group has been empty.
+        self.member.iter().for_each(Member::leave);
+        committed.and(self.wait_for_commits())
     }
 
     fn group(&self) -> Result<&Arc<Group>> {
@@ -1101,18 +767,13 @@ impl Consumer {
     /// Tells the group what the consumer wants. Returns `false` if the group knows these topics.
     fn set_subscription(&mut self, subscription: Subscription) -> Result<bool> {
         self.options.broker.check()?;
-        let topics = subscription.topics(&self.options.broker)?;
-        let chooses_topics = matches!(subscription, Subscription::Matching(_));
-        let facts_of = |topic: &str| self.options.broker.topic_facts(topic);
-        let is_new = self
-            .sleeper
-            .with_member(|members, id, _| members.subscribe(id, topics, chooses_topics, &facts_of));
-        let is_new = is_new.ok_or_else(|| {
-            error!(
+        let Some(member) = &self.member else {
+            bail!(
                 InvalidInput,
                 "the consumer is no member of a group: build it with `group` and `subscribe`"
-            )
-        })?;
+            );
+        };
+        let is_new = member.subscribe(subscription.resolve(&self.options.broker)?);
         self.options.subscription = Some(subscription);
         is_new
     }
@@ -1124,7 +785,7 @@ impl Drop for Consumer {
     fn drop(&mut self) {
         // In a forked child, nobody would release the lock of the group.
         if self.options.broker.check().is_ok() {
-            self.sleeper.with_member(Members::leave);
+            self.member.iter().for_each(Member::leave);
             self.options
                 .broker
                 .closed()

@@ -3,9 +3,9 @@
 use super::Consumer;
 use super::assigned::{Assigned, Signal, Sleeper};
 use crate::broker::Broker;
+use crate::coordinator;
 use crate::error::unless;
-use crate::group::Assignor;
-use crate::group::members::Profile;
+use crate::group::{Assignor, Member, MemberOptions};
 use crate::receipt::Durability;
 use crate::record::{Isolation, Timestamp, TopicPartition};
 use crate::{Error, ErrorKind, Result};
@@ -102,7 +102,8 @@ pub enum Reset {
 pub enum Rebalance<'a> {
     /// The member gets these partitions. Reading begins at these positions, which can be changed.
     ///
-    /// If a partition is not open yet and nothing of it is committed, its position is 0. If that stays, `start_at` decides.
+    /// If a partition is not open yet and nothing of it is committed, its position is 0. If that
+    /// stays, `start_at` decides.
     /// So keep the default, [`StartAt::Earliest`], if your function sets the positions.
     Assigned(&'a mut BTreeMap<TopicPartition, u64>),
     /// The member gives these partitions up when the call returns.
@@ -111,7 +112,8 @@ pub enum Rebalance<'a> {
     Revoked(&'a [TopicPartition], &'a Consumer),
     /// The member has lost these partitions, and cannot commit them.
     ///
-    /// The member was late, the topic was deleted, or another consumer has the same `group_instance_id`.
+    /// The member was late, the topic was deleted, or another consumer has the same
+    /// `group_instance_id`.
     Lost(&'a [TopicPartition]),
 }
 
@@ -148,7 +150,7 @@ pub struct ConsumerOptions {
     pub(super) partition_bytes_max: usize,
     pub(super) auto_commit_every: Option<Duration>,
     instance_id: Option<Arc<str>>,
-    pub(super) client_id: Arc<str>,
+    client_id: Arc<str>,
     assignors: Vec<Assignor>,
     pub(super) poll_interval_max: Duration,
     session_timeout: Duration,
@@ -162,8 +164,8 @@ pub struct ConsumerOptions {
 impl Broker {
     /// The options of a new consumer.
     ///
-    /// A consumer reads partitions that are [assigned](ConsumerOptions::assign) by hand, or shares those of its topics with the other
-    /// members of a [group](ConsumerOptions::group).
+    /// A consumer reads partitions that are [assigned](ConsumerOptions::assign) by hand, or shares
+    /// those of its topics with the other members of a [group](ConsumerOptions::group).
     ///
     #[doc = example!(orders)]
     /// let mut consumer = broker.consumer().group("billing").subscribe(["orders"]).build()?;
@@ -212,7 +214,8 @@ impl Broker {
     ///
     /// # Errors
     /// `InUse` if a process would handle records again, or does not read the topic.
-    /// `Conflict` if the group has members. `NotFound` if a topic or a partition does not exist. Otherwise as [`Consumer::commit`].
+    /// `Conflict` if the group has members. `NotFound` if a topic or a partition does not exist.
+    /// Otherwise as [`Consumer::commit`].
     #[doc(alias = "alterConsumerGroupOffsets")]
     pub fn reset_group_offsets<P: Into<TopicPartition>, S: Into<StartAt>>(
         &self,
@@ -293,7 +296,8 @@ impl ConsumerOptions {
     ///
     /// With [`subscribe`](Self::subscribe), the consumer is a member of it.
     ///
-    /// A group needs no creation. Its name has 1 to 249 letters, digits, `.`, `_` and `-`.
+    /// A group needs no creation. Its name is any text without control characters, of 1 to 32,767
+    /// bytes.
     ///
     #[doc = example!(orders)]
     /// let mut billing = broker.consumer().group("billing").subscribe(["orders"]).build()?;
@@ -326,9 +330,11 @@ impl ConsumerOptions {
         self
     }
 
-    /// Like [`subscribe`](Self::subscribe), for all present and future topics whose names a rule accepts.
+    /// Like [`subscribe`](Self::subscribe), for all present and future topics whose names a rule
+    /// accepts.
     ///
-    /// A topic is left out if its settings are damaged or of another version, or if this user may not read them.
+    /// A topic is left out if its settings are damaged or of another version, or if this user may
+    /// not read them.
     ///
     /// ```
     /// # use annals::{Broker, Record, TopicOptions};
@@ -403,7 +409,8 @@ impl ConsumerOptions {
         ///
         /// The default is [`Reset::Error`].
         ///
-        /// The partition was truncated then, or the directory is not the one that the consumer has read before.
+        /// The partition was truncated then, or the directory is not the one that the consumer has
+        /// read before.
         ///
         #[doc = setter_example!(orders)]
         /// let mut consumer = broker.consumer().assign([("orders", 0)]).reset_beyond_end(Reset::Earliest).build()?;
@@ -429,8 +436,8 @@ impl ConsumerOptions {
         /// The default is 50 MiB. Keys, values and headers count. A poll returns its first record
         /// even if that is larger.
         ///
-        /// The same limit, but at least 1 MiB, holds for what the consumer has read ahead in all its
-        /// partitions together. One read can exceed it: about 128 KiB, or one batch.
+        /// The same limit, but at least 1 MiB, holds for what the consumer has read ahead in all
+        /// its partitions together. One read can exceed it: about 128 KiB, or one batch.
         ///
         #[doc = setter_example!(orders)]
         /// let mut consumer = broker.consumer().assign([("orders", 0)]).poll_bytes_max(1).build()?;
@@ -454,12 +461,14 @@ impl ConsumerOptions {
 
         /// Commits the records of earlier polls automatically, at about this interval.
         ///
-        /// By default, the consumer does not commit automatically. A [`RecordStream`](crate::RecordStream)
-        /// commits every second, and only what was acknowledged.
+        /// By default, the consumer does not commit automatically. A
+        /// [`RecordStream`](crate::RecordStream) commits every second, and only what was
+        /// acknowledged.
         ///
-        /// The records of a poll count as done when the next poll begins, and when the consumer is [closed](Consumer::close). If such a commit
-        /// fails, the poll returns the error. So finish each poll before you close the consumer. If
-        /// your loop can stop at any record, use [`stream`](Self::stream) instead of `build`.
+        /// The records of a poll count as done when the next poll begins, and when the consumer is
+        /// [closed](Consumer::close). If such a commit fails, the poll returns the error. So finish
+        /// each poll before you close the consumer. If your loop can stop at any record, use
+        /// [`stream`](Self::stream) instead of `build`.
         ///
         #[doc = setter_example!(orders)]
         /// let interval = Duration::from_secs(5);
@@ -491,7 +500,8 @@ impl ConsumerOptions {
         ///
         /// The default is 5 minutes.
         ///
-        /// A member that takes longer is late. It then loses the partitions that another member wants, and keeps the others.
+        /// A member that takes longer is late. It then loses the partitions that another member
+        /// wants, and keeps the others.
         ///
         #[doc = setter_example!(broker)]
         /// // Each record is a video that takes up to an hour to convert.
@@ -515,8 +525,9 @@ impl ConsumerOptions {
 
     /// Makes the consumer a static member, which can return without a rebalance.
     ///
-    /// Its partitions wait for it until its [`session_timeout`](Self::session_timeout) is over. If a second consumer joins with the same
-    /// `id`, it replaces the first one, whose polls and commits then return `Fenced`.
+    /// Its partitions wait for it until its [`session_timeout`](Self::session_timeout) is over. If
+    /// a second consumer joins with the same `id`, it replaces the first one, whose polls and
+    /// commits then return `Fenced`.
     ///
     #[doc = example!(topic)]
     /// let worker = broker.consumer().group("billing").subscribe(["orders"]).group_instance_id("worker-1");
@@ -531,8 +542,9 @@ impl ConsumerOptions {
 
     /// How the members share the partitions. The default is [`Assignor::CooperativeSticky`].
     ///
-    /// Call this several times to offer several assignors, the preferred one first. The group uses one that all members offer. So a group
-    /// can change its assignor while its members keep working.
+    /// Call this several times to offer several assignors, the preferred one first. The group uses
+    /// one that all members offer. So a group can change its assignor while its members keep
+    /// working.
     ///
     #[doc = example!(topic)]
     /// let member = broker.consumer().group("billing").subscribe(["orders"]).assignor(Assignor::Range).build()?;
@@ -548,7 +560,8 @@ impl ConsumerOptions {
     ///
     /// The function runs inside [`poll`](Consumer::poll) and [`close`](Consumer::close).
     ///
-    /// The function must not wait for other members of the group, because they may wait for this one.
+    /// The function must not wait for other members of the group, because they may wait for this
+    /// one.
     ///
     #[doc = example!(orders)]
     /// let member = broker.consumer().group("billing").subscribe(["orders"]).on_rebalance(|event| {
@@ -574,7 +587,8 @@ impl ConsumerOptions {
 
     /// Creates the consumer.
     ///
-    /// A consumer that subscribes is a member of its group from now on, and the other members give up partitions for it. So poll it soon.
+    /// A consumer that subscribes is a member of its group from now on, and the other members give
+    /// up partitions for it. So poll it soon.
     ///
     #[doc = example!(topic)]
     /// let consumer = broker.consumer().assign([("orders", 0)]).build()?;
@@ -583,13 +597,16 @@ impl ConsumerOptions {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// - `InvalidInput`: options contradict each other, a limit is zero, or a partition is assigned twice.
+    /// - `InvalidInput`: options contradict each other, a limit is zero, or a partition is assigned
+    ///   twice.
     /// - `NotFound`: an assigned partition does not exist.
     /// - `Corrupt`: an assigned partition or the committed offsets are damaged.
     /// - `Conflict`: the members of the group have no assignor in common with this one.
-    /// - `Unsupported`: in a cluster, the assignor is a custom one, or `Range` over several topics.
     /// - `TooLarge`: the group has 10,000 members, or there are 100,000 groups.
     /// - `Closed`: the broker is closed.
+    ///
+    /// In a cluster, this does not wait for the other brokers. So a poll returns `Conflict` and
+    /// `TooLarge`.
     pub fn build(mut self) -> Result<Consumer> {
         self.check()?;
         if let Some(group) = &self.group
@@ -610,9 +627,7 @@ impl ConsumerOptions {
             .as_ref()
             .map(|name| self.broker.loaded_groups()?.group(name))
             .transpose()?;
-        let found_expired = group
-            .as_ref()
-            .is_some_and(|group| group.offsets.has_expired(&group.name));
+        let found_expired = group.as_ref().is_some_and(|group| group.has_expired());
         if found_expired {
             tracing::warn!(group = self.group.as_deref(), start_at = ?self.start_at, "the offsets of the group have expired, so its consumer begins anew");
         }
@@ -622,15 +637,15 @@ impl ConsumerOptions {
         let mut consumer = Consumer {
             options: self,
             group,
+            member: None,
             partitions: Vec::new(),
             next: 0,
             sleeper,
             wakeup,
             next_auto_commit: Duration::ZERO,
-            has_unstored_start: false,
+            commits: Default::default(),
             found_expired,
-            #[cfg(feature = "cluster")]
-            sent: Default::default(),
+
             alarm: Duration::ZERO,
             budget: Default::default(),
         };
@@ -648,11 +663,10 @@ impl ConsumerOptions {
         if let Some((group, subscription)) =
             consumer.group.as_ref().zip(options.subscription.as_ref())
         {
-            let profile = Profile {
+            let options = MemberOptions {
                 instance_id: options.instance_id.clone(),
                 client_id: options.client_id.clone(),
-                topics: subscription.topics(&options.broker)?,
-                chooses_topics: matches!(subscription, Subscription::Matching(_)),
+                subscription: subscription.resolve(&options.broker)?,
                 assignors: if options.assignors.is_empty() {
                     vec![Assignor::default()]
                 } else {
@@ -662,10 +676,9 @@ impl ConsumerOptions {
                 session_timeout: options.session_timeout,
                 waker: consumer.sleeper.clone().into(),
             };
-            let id = group.with(|members, now| {
-                members.join(profile, &|topic| options.broker.topic_facts(topic), now)
-            })?;
-            let _ = consumer.sleeper.member.set((Arc::downgrade(group), id));
+            let member = Member::join(group, options)?;
+            let _ = consumer.sleeper.member.set(Arc::downgrade(&member));
+            consumer.member = Some(member);
         }
         Ok(consumer)
     }
@@ -709,38 +722,27 @@ impl ConsumerOptions {
                 "`poll_records_max`, `poll_bytes_max` and `partition_bytes_max` must be at least 1"
             }
             _ if self.poll_interval_max.is_zero() => "`poll_interval_max` must be longer than zero",
-            _ => return self.ensure_assignors_work(),
+            _ => return Ok(()),
         };
         Err(Error::new(ErrorKind::InvalidInput, problem))
-    }
-
-    /// Fails if a cluster would break what an assignor promises. A cluster first shares the
-    /// partitions among its brokers, and an assignor decides only among the members of one broker.
-    fn ensure_assignors_work(&self) -> Result<()> {
-        let has_one_topic =
-            matches!(&self.subscription, Some(Subscription::Names(names)) if names.len() <= 1);
-        let needs_all_members = |assignor: &Assignor| match assignor {
-            Assignor::Range => !has_one_topic,
-            Assignor::Custom(..) => true,
-            _ => false,
-        };
-        if self.broker.is_replicated() && self.assignors.iter().any(needs_all_members) {
-            bail!(
-                Unsupported,
-                "a cluster cannot follow a custom assignor, or `Range` over several topics: use \
-                 the default assignor, or choose the partitions with `assign`"
-            );
-        }
-        Ok(())
     }
 }
 
 debug!(ConsumerOptions, |options| group: options.group);
 
 impl Subscription {
+    /// What the group has to know of the subscription.
+    pub(super) fn resolve(&self, broker: &Broker) -> Result<coordinator::Subscription> {
+        Ok(coordinator::Subscription {
+            topics: self.topics(broker)?,
+            is_by_rule: matches!(self, Self::Matching(_)),
+        })
+    }
+
     /// The topics that are wanted now.
-    pub(super) fn topics(&self, broker: &Broker) -> Result<BTreeSet<Arc<str>>> {
-        // The group would take a topic that cannot be read now for a missing one, and the program would get no error.
+    fn topics(&self, broker: &Broker) -> Result<BTreeSet<Arc<str>>> {
+        // The group would take a topic that cannot be read now for a missing one, and the program
+        // would get no error.
         let check = |name: &str| unless(ErrorKind::NotFound, broker.topic(name)).map(drop);
         match self {
             Self::Names(names) => names

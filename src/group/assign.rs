@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 /// How the members of a group share the partitions.
 ///
-/// Whatever the rule, a member in this process gives up only the partitions that another member gets.
+/// Whatever the rule, a member in this process gives up only the partitions that another member
+/// gets.
 ///
 /// ```
 /// use annals::{Assignor, Broker, TopicOptions};
@@ -30,8 +31,8 @@ use std::sync::Arc;
 pub enum Assignor {
     /// For each topic, every member gets a range of neighbouring partitions.
     ///
-    /// Partitions with the same number go to the same member if their topics have as many partitions. The first members get one more
-    /// of each topic if the numbers are not even.
+    /// Partitions with the same number go to the same member if their topics have as many
+    /// partitions. The first members get one more of each topic if the numbers are not even.
     #[doc(alias = "RangeAssignor")]
     Range,
     /// The members take turns, over all partitions of all topics.
@@ -39,8 +40,8 @@ pub enum Assignor {
     RoundRobin,
     /// The shares are as even as possible, and few partitions change their member.
     ///
-    /// No other assignment is more even. If all members want the same topics, as few partitions move as possible. Otherwise some more
-    /// may move, about two in a hundred.
+    /// No other assignment is more even. If all members want the same topics, as few partitions
+    /// move as possible. Otherwise some more may move, about two in a hundred.
     #[default]
     #[doc(alias = "CooperativeStickyAssignor")]
     #[doc(alias = "StickyAssignor")]
@@ -55,8 +56,10 @@ type Rule = dyn Fn(&[MemberDescription], &[TopicPartition]) -> Vec<usize> + Send
 impl Assignor {
     /// A rule of your own, under a name that all members must use.
     ///
-    /// The rule gets the members and the partitions that they want, both in order. It returns the index of a member for each partition.
-    /// This member must have subscribed to the topic. The rule must not use the broker: the group waits for it.
+    /// The rule gets the members and the partitions that they want, both in order. It returns the
+    /// index of a member for each partition.
+    /// This member must have subscribed to the topic. The rule runs during the poll of any member,
+    /// so it must not wait for other members.
     ///
     /// ```
     /// use annals::{Assignor, Broker, TopicOptions};
@@ -100,10 +103,12 @@ impl Assignor {
 
     /// Returns the index of a member for each partition.
     ///
-    /// Each partition is wanted by at least one member. The partitions are in order, so those of one topic follow each other.
+    /// Each partition is wanted by at least one member. The partitions are in order, so those of
+    /// one topic follow each other.
     ///
     /// # Errors
-    /// `InvalidInput` if a rule of the user panics, or if it does not return one member for each partition that wants it.
+    /// `InvalidInput` if a rule of the user panics, or if it does not return one member for each
+    /// partition that wants it.
     pub(crate) fn assign(
         &self,
         members: &[MemberDescription],
@@ -239,7 +244,7 @@ struct Shares {
 }
 
 impl Shares {
-    /// Leaves each partition with its owner. Gives the others to the members that have least.
+    /// Leaves each partition with its owner. Gives the others to the members that have the fewest.
     fn fill(&mut self) {
         let (kept, new): (Vec<_>, Vec<_>) =
             (0..self.owners.len()).partition(|partition| self.before[*partition].is_some());
@@ -259,12 +264,13 @@ impl Shares {
 
     /// Moves partitions until no move and no chain of moves makes the shares more even.
     ///
-    /// A chain: a member gives a partition to a second one, which gives another partition to a third one. This helps if the first and
-    /// the third want no common topic.
+    /// In a chain, a member gives a partition to a second one, which gives another partition to a
+    /// third one. This helps if the first and the third want no common topic.
     fn balance(&mut self) {
         // What a search has reached: members, and behind them topics.
         let mut seen = vec![false; self.of.len() + self.takers.len()];
-        // The member that has most gives first. If it can give nothing, neither can those that it reaches, and they are left out.
+        // The member with the most partitions gives first. If it can give nothing, the members that
+        // its search has reached cannot either, so later searches skip them.
         while let Some(giver) = (0..self.of.len())
             .filter(|member| !seen[*member])
             .max_by_key(|member| self.of[*member].len())
@@ -276,11 +282,12 @@ impl Shares {
         }
     }
 
-    /// Moves partitions along the shortest chain that ends at a member with at least two partitions less than `giver`. Returns `false` if there
-    /// is none.
+    /// Moves partitions along the shortest chain that ends at a member with at least two partitions
+    /// fewer than `giver`. Returns `false` if there is none.
     fn follow_chain(&mut self, giver: usize, seen: &mut [bool]) -> bool {
         seen[giver] = true;
-        // Each member that was reached, with the partition that it would get, and the place of its giver in this list.
+        // Each member that was reached, with the partition that it would get, and the place of its
+        // giver in this list.
         let mut reached = vec![(giver, 0, 0)];
         let mut next = 0;
         while let Some(&(member, ..)) = reached.get(next) {
@@ -313,7 +320,8 @@ impl Shares {
         false
     }
 
-    /// Returns partitions to the members that had them before, where this leaves the shares as even as they are.
+    /// Returns partitions to the members that had them before, where this leaves the shares as even
+    /// as they are.
     fn take_back(&mut self) {
         let has_new = |member: usize| {
             self.of[member]
@@ -328,7 +336,8 @@ impl Shares {
                 let Some(before) = self.before[partition].filter(|before| *before != now) else {
                     continue;
                 };
-                // The member that had it has less, or has something new that it can give in exchange.
+                // The earlier owner gets the partition back if it has fewer partitions, or can give
+                // a newly assigned one in exchange.
                 let is_wanted = |other: &usize| {
                     self.takers[self.topic_of[*other]]
                         .binary_search(&now)

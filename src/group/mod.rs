@@ -1,413 +1,522 @@
-//! Consumer groups: their members, and what they have committed.
+//! Consumer groups on one broker: the way of commands to the coordinator, and of its events back.
 //!
-//! The rules are plain data ([`members`]), as are the assignors ([`assign`]). A [`Group`] puts a lock around the rules and calls them in
-//! time. The committed offsets of all groups are in one place ([`offsets`]).
+//! The rules are in [`crate::coordinator`]. This module has all that they leave out:
+//!
+//! ```text
+//!     Groups      submits commands, and acts on the events that they cause
+//!     Group       a group that is in use here: it runs the assignor, and takes commits
+//!     Member      a member in this process: it times its polls, and hears of its partitions
+//!     OffsetLog   keeps the offsets on the disk, if the broker works alone
+//! ```
+//!
+//! A broker that works alone applies a command at once. In a cluster the command is *in flight*
+//! until the catalog has ordered it and this broker has applied it. Consumers use the same calls in
+//! both cases, and none of these calls waits for the network.
+//!
+//! The lock order is: `Group::assignor_turn` or the state of a member, the coordinator, and then
+//! the topics of the broker or any other lock of this module. Wakers are called without locks.
 
 mod assign;
-#[cfg(feature = "cluster")]
-mod elsewhere;
-pub(crate) mod members;
-pub(crate) mod offsets;
+mod description;
+mod local;
+mod member;
+mod store;
 #[cfg(test)]
 mod tests;
 
 pub use assign::Assignor;
-#[cfg(feature = "cluster")]
-pub(crate) use elsewhere::Share;
-pub use offsets::CommittedOffset;
+pub use description::{GroupDescription, GroupPartition, GroupState, MemberDescription};
+pub(crate) use local::{Accepted, Group, PendingCommit};
+pub(crate) use member::{Assignment, Member, MemberOptions};
+pub(crate) use store::{LogRecords, OFFSETS_TOPIC};
 
-use crate::group::members::{FactsOf, Members};
-use crate::group::offsets::OffsetLog;
+use crate::coordinator::{
+    Command, CommittedOffset, Coordinator, Event, FactsOf, Host, MemberId, Millis, SessionTimers,
+    TopicFacts, ensure_group_name, to_millis,
+};
 use crate::partition::Partition;
+use crate::receipt::Receipt;
 use crate::record::TopicPartition;
+use crate::replication::{self, Done, Replication, Waiting};
 use crate::schedule::{Schedule, Work};
-use crate::topic::check_name;
 use crate::{ErrorKind, Result};
-use members::Notice;
-use parking_lot::{Mutex, MutexGuard};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use description::describe_members;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 use std::time::Duration;
+use store::{Key, OffsetLog};
 
-/// The largest number of groups that can be in use.
-const GROUPS_MAX: usize = 100_000;
+/// What the groups need of their broker.
+pub(crate) trait Topics: Send + Sync {
+    /// `None` if there is no such topic, or it cannot be read.
+    fn facts(&self, name: &str) -> Option<TopicFacts>;
 
-/// The state of a group. The names are Kafka's.
-///
-#[doc = example!(orders)]
-/// let mut member = broker.consumer().group("billing").subscribe(["orders"]).build()?;
-/// member.poll(Duration::ZERO)?;
-/// assert_eq!(broker.describe_group("billing")?.state, GroupState::Stable);
-/// member.commit().wait()?;
-/// member.close()?;
-/// assert_eq!(broker.describe_group("billing")?.state, GroupState::Empty);
-#[doc = example!(end)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum GroupState {
-    /// The group has no members, only committed offsets.
-    Empty,
-    /// Some members still have to give up partitions, or to take them over.
-    ///
-    /// They do so when they poll.
-    CompletingRebalance,
-    /// Every member has its partitions.
-    Stable,
-    /// The broker is read-only, so it cannot see the members.
-    ///
-    /// Only the process that writes to the directory knows them. The committed offsets are known.
-    Unknown,
-}
-
-/// A group, as [`Broker::describe_group`](crate::Broker::describe_group) returns it.
-///
-#[doc = example!(topic)]
-/// let member = broker.consumer().group("billing").subscribe(["orders"]).build()?;
-/// let group = broker.describe_group("billing")?;
-/// assert_eq!((&*group.name, group.members.len()), ("billing", 1));
-#[doc = example!(end)]
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct GroupDescription {
-    /// The name of the group.
-    pub name: Arc<str>,
-    /// The state of the group.
-    pub state: GroupState,
-    /// The name of the assignor that the members use. Empty if there are none.
-    pub assignor: Arc<str>,
-    /// The members. Empty if the state is [`GroupState::Unknown`], although there may be some.
-    pub members: Vec<MemberDescription>,
-    /// All partitions that have a member or a committed offset.
-    pub partitions: Vec<GroupPartition>,
-}
-
-/// A member of a group.
-///
-#[doc = example!(topic)]
-/// let member = broker.consumer().group("billing").subscribe(["orders"]).build()?;
-/// assert_eq!(broker.describe_group("billing")?.members[0].partitions, [("orders", 0).into()]);
-#[doc = example!(end)]
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct MemberDescription {
-    /// The client id and a number that no other member of the group gets.
-    pub member_id: String,
-    /// The name of a static member.
-    pub instance_id: Option<Arc<str>>,
-    /// The name that the program has given to this consumer.
-    pub client_id: Arc<str>,
-    /// The topics that the member has subscribed to. Some may not exist.
-    pub topics: BTreeSet<Arc<str>>,
-    /// The partitions that the member has, or gets with its next poll.
-    pub partitions: Vec<TopicPartition>,
-}
-
-/// How far a group has read a partition.
-///
-#[doc = example!(orders)]
-/// broker.reset_group_offsets("billing", [(("orders", 0), 1)])?;
-/// let progress = broker.describe_group("billing")?.partitions.remove(0);
-/// assert_eq!((progress.committed, progress.log_end_offset), (Some(1.into()), Some(3)));
-#[doc = example!(end)]
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct GroupPartition {
-    /// The partition.
-    pub partition: TopicPartition,
-    /// The offset that the group has committed.
-    ///
-    /// `None` if there is none, or if the settings of the topic cannot be read.
-    pub committed: Option<CommittedOffset>,
-    /// The offset that the next record of the partition gets.
-    ///
-    /// `None` if the partition cannot be opened.
-    pub log_end_offset: Option<u64>,
-    /// The id of the member that has the partition.
-    pub member_id: Option<String>,
-}
-
-impl GroupPartition {
-    /// The number of offsets between the committed offset and the partition's end.
-    ///
-    /// `None` if the group has committed nothing, or if the end is not known. Where records were removed, fewer are left than this.
-    ///
-    #[doc = example!(orders)]
-    /// broker.reset_group_offsets("billing", [(("orders", 0), 1)])?;
-    /// assert_eq!(broker.describe_group("billing")?.partitions[0].lag(), Some(2));
-    #[doc = example!(end)]
-    pub fn lag(&self) -> Option<u64> {
-        Some(
-            self.log_end_offset?
-                .saturating_sub(self.committed.as_ref()?.offset),
-        )
-    }
+    /// The partition of `__consumer_offsets`, if it exists or `create` is set.
+    fn offsets_partition(&self, create: bool) -> Result<Option<Partition>>;
 }
 
 /// The groups of a broker.
 pub(crate) struct Groups {
+    topics: Box<dyn Topics>,
     timer: Arc<Schedule>,
-    /// The members on other brokers, by group.
-    elsewhere: Mutex<BTreeMap<Arc<str>, Vec<MemberDescription>>>,
-    pub(crate) offsets: Arc<OffsetLog>,
-    /// In the order of their names.
-    live: Mutex<Vec<Arc<Group>>>,
+    /// A group without members is forgotten after this time.
+    #[cfg(feature = "cluster")]
+    pub(crate) offsets_retention: Duration,
+    /// In a cluster, this is a part of the catalog's state, and only the catalog changes it.
+    coordinator: Arc<Mutex<Coordinator>>,
+    log: Arc<OffsetLog>,
+    /// The way to the catalog, and the name of this process there. Both are set before the first
+    /// member joins, or never.
+    replication: OnceLock<Arc<dyn Replication>>,
+    host: OnceLock<Host>,
+    /// Counts the member ids that were given out.
+    member_count: AtomicU64,
+    /// The groups that consumers in this process use.
+    in_use: Mutex<BTreeMap<Arc<str>, Weak<Group>>>,
+    sessions: Mutex<Sessions>,
 }
 
-/// A group that is in use.
-pub(crate) struct Group {
-    pub(crate) name: Arc<str>,
-    pub(crate) offsets: Arc<OffsetLog>,
-    pub(crate) timer: Arc<Schedule>,
-    members: Mutex<Members>,
-    #[cfg(feature = "cluster")]
-    elsewhere: Mutex<elsewhere::Elsewhere>,
+/// The timers of static members, if the broker works alone.
+#[derive(Default)]
+struct Sessions {
+    timers: SessionTimers,
+    /// The schedule has an entry for this time.
+    planned: Option<Duration>,
+}
+
+/// What is left to do after a change of the coordinator, when the caller holds no lock.
+#[derive(Default)]
+#[must_use = "members sleep on unless `deliver` is called"]
+pub(crate) struct Effects {
+    wakers: Vec<Waker>,
+    /// The events to report.
+    events: Vec<(Arc<str>, Event)>,
+    /// What has to be stored in the log.
+    keys: Vec<Key>,
+}
+
+impl Effects {
+    /// Reports the events, and wakes the members that have to poll.
+    pub(crate) fn deliver(self) {
+        for (group, event) in &self.events {
+            event.report(group);
+        }
+        self.wakers.into_iter().for_each(Waker::wake);
+    }
+}
+
+/// What has become of a command that was submitted.
+enum Submitted {
+    Applied(Effects),
+    InFlight,
 }
 
 impl Groups {
     /// `offsets_retention` is the time after which a group without members is forgotten.
     pub(crate) fn new(
+        topics: impl Topics + 'static,
         timer: Arc<Schedule>,
         upkeep: Arc<Schedule>,
         offsets_retention: Duration,
-    ) -> Self {
-        let offsets = OffsetLog::new(upkeep, offsets_retention);
-        Self {
+    ) -> Arc<Self> {
+        let coordinator = Arc::<Mutex<Coordinator>>::default();
+        Arc::new(Self {
+            topics: Box::new(topics),
             timer,
-            elsewhere: Mutex::default(),
-            offsets,
-            live: Mutex::default(),
+            #[cfg(feature = "cluster")]
+            offsets_retention,
+            log: OffsetLog::new(upkeep, offsets_retention, coordinator.clone()),
+            coordinator,
+            replication: OnceLock::new(),
+            host: OnceLock::new(),
+            member_count: AtomicU64::new(0),
+            in_use: Mutex::default(),
+            sessions: Mutex::default(),
+        })
+    }
+
+    /// Reads the stored offsets, unless that was done and no other process writes them.
+    ///
+    /// # Errors
+    /// `Corrupt` or `Unsupported` if this version cannot decode them. Otherwise as reading.
+    pub(crate) fn load(&self) -> Result<()> {
+        if self.is_replicated() {
+            return Ok(());
         }
+        self.log.load(&|| self.topics.offsets_partition(false))
+    }
+
+    fn is_replicated(&self) -> bool {
+        self.replication.get().is_some()
     }
 
     /// The group with this name. It needs no creation.
     ///
     /// # Errors
-    /// `InvalidInput` if a group cannot have this name, `TooLarge` if there are too many, `Io` if the timer's thread cannot be started.
-    pub(crate) fn group(&self, name: &str) -> Result<Arc<Group>> {
-        check_name(name)?;
+    /// `InvalidInput` if no group can have this name. `Io` if the timer's thread cannot be started.
+    pub(crate) fn group(self: &Arc<Self>, name: &str) -> Result<Arc<Group>> {
+        ensure_group_name(name)?;
         self.timer.start()?;
-        let mut live = self.live.lock();
-        if let Some(group) = find(&live, name) {
+        let mut in_use = self.in_use.lock();
+        if let Some(group) = in_use.get(name).and_then(Weak::upgrade) {
             return Ok(group);
         }
-        if live.len().is_power_of_two() || live.len() >= GROUPS_MAX {
-            // Nobody can get one of them while the lock is held.
-            live.retain(|group| Arc::strong_count(group) > 1 || !group.members.lock().is_empty());
+        if in_use.len().is_power_of_two() {
+            in_use.retain(|_, group| group.strong_count() > 0);
         }
-        if live.len() >= GROUPS_MAX {
-            bail!(
-                TooLarge,
-                "{GROUPS_MAX} groups are in use, which is the limit"
-            );
-        }
-        let broker = self.offsets.replication.get().map(|(broker, _)| *broker);
-        let members = Members::new(broker, self.elsewhere.lock().contains_key(name));
-        let group = Arc::new(Group {
-            name: name.into(),
-            offsets: self.offsets.clone(),
-            timer: self.timer.clone(),
-            members: Mutex::new(members),
-            #[cfg(feature = "cluster")]
-            elsewhere: Mutex::default(),
-        });
-        let at = live.partition_point(|other| other.name < group.name);
-        live.insert(at, group.clone());
+        let group = Group::new(name.into(), self.clone());
+        in_use.insert(group.name.clone(), Arc::downgrade(&group));
         Ok(group)
     }
 
-    /// Tells the members of all groups that topics were created, changed or deleted. The caller has to call the wakers that this returns.
-    pub(crate) fn update_topics(&self, facts_of: FactsOf<'_>) -> Vec<Waker> {
-        let groups = self.live.lock().clone();
-        let mut wakers = Vec::new();
-        for group in groups {
-            group.with(|members, _| {
-                members.update_topics(facts_of);
-                members.call_choosers();
-                wakers.append(&mut members.wakers);
-            });
-        }
-        wakers
+    fn find(&self, name: &str) -> Option<Arc<Group>> {
+        self.in_use.lock().get(name)?.upgrade()
     }
 
-    /// The names of the groups that have members, or have committed something.
-    pub(crate) fn names(&self) -> Vec<Arc<str>> {
-        let mut names: BTreeSet<_> = self.offsets.groups().into_iter().collect();
-        let live = self.live.lock().clone();
-        names.extend(
-            live.into_iter()
-                .filter(|group| !group.members.lock().is_empty())
-                .map(|group| group.name.clone()),
+    fn host(&self) -> Host {
+        self.host.get().copied().unwrap_or_default()
+    }
+
+    /// An id that no other member has had, in this process or in any other one of the cluster.
+    fn new_member_id(&self, client_id: &str) -> MemberId {
+        let number = self.member_count.fetch_add(1, Relaxed) + 1;
+        match self.host.get() {
+            Some(Host { node, session }) => format!("{client_id}-{node:x}-{session}-{number}"),
+            None => format!("{client_id}-{number}"),
+        }
+        .into()
+    }
+
+    /// Submits a command that is no commit. All commands of this broker are applied in order.
+    ///
+    /// `done` is called only if the command goes to a cluster. It creates the receiver of the
+    /// outcome.
+    fn submit(
+        self: &Arc<Self>,
+        command: Command,
+        done: impl FnOnce(&Command) -> Arc<dyn Done>,
+    ) -> Result<Submitted> {
+        let Some(replication) = self.replication.get() else {
+            return self
+                .apply(&command, BTreeMap::new())
+                .map(Submitted::Applied);
+        };
+        let done = done(&command);
+        replication.submit(command.into(), done)?;
+        Ok(Submitted::InFlight)
+    }
+
+    /// Applies a command on a broker that works alone. `records` is as for [`Group::commit`].
+    fn apply(
+        self: &Arc<Self>,
+        command: &Command,
+        records: BTreeMap<TopicPartition, LogRecords>,
+    ) -> Result<Effects> {
+        let mut result = Ok(());
+        let effects = self.change(records, |coordinator, facts_of, now| {
+            result = coordinator.apply(command, facts_of, now);
+        });
+        result.map(|()| effects)
+    }
+
+    /// Changes the coordinator of a broker that works alone. In a cluster this does nothing,
+    /// because the catalog makes the same change on all brokers.
+    fn change(
+        self: &Arc<Self>,
+        mut records: BTreeMap<TopicPartition, LogRecords>,
+        change: impl FnOnce(&mut Coordinator, FactsOf<'_>, Millis),
+    ) -> Effects {
+        let mut effects = Effects::default();
+        if self.is_replicated() {
+            return effects;
+        }
+        let mut coordinator = self.coordinator.lock();
+        let now = self.timer.clock.now();
+        change(
+            &mut coordinator,
+            &|name| self.topics.facts(name),
+            to_millis(now),
         );
-        names.extend(self.elsewhere.lock().keys().cloned());
-        names.into_iter().collect()
+        let mut has_left = false;
+        for (group, event) in coordinator.take_events() {
+            has_left |= matches!(event, Event::Away);
+            let offsets = coordinator.offsets();
+            let key = self.log.note(offsets, &group, &event, &mut records);
+            effects.keys.extend(key);
+            self.dispatch(group, event, &mut effects);
+        }
+        if has_left {
+            self.time_sessions(&coordinator, now);
+        }
+        effects
+    }
+
+    /// Passes an event on to the members in this process. The caller has the coordinator's lock, so
+    /// a member that looks at the coordinator has got all events that belong to its state.
+    fn dispatch(&self, name: Arc<str>, event: Event, effects: &mut Effects) {
+        match event {
+            Event::News(_) | Event::Replaced(_) | Event::AssignmentDue => {
+                if let Some(group) = self.find(&name) {
+                    group.notify(&event, &mut effects.wakers);
+                }
+            }
+            Event::Offset { .. } => {}
+            _ => effects.events.push((name, event)),
+        }
+    }
+
+    /// Returns the commands that expel static members, and schedules the next call.
+    fn time_sessions(self: &Arc<Self>, coordinator: &Coordinator, now: Duration) -> Vec<Command> {
+        let mut sessions = self.sessions.lock();
+        let commands = sessions.timers.update(coordinator, now);
+        if let Some(next) = sessions.timers.next_deadline(now)
+            && sessions.planned.is_none_or(|planned| next < planned)
+        {
+            sessions.planned = Some(next);
+            self.timer.add_at(next, Arc::downgrade(self));
+        }
+        commands
+    }
+
+    /// Stores what has changed under these keys. The first commit creates the log.
+    fn store(&self, keys: Vec<Key>) -> Result<Receipt<()>> {
+        if keys.is_empty() {
+            return Ok(Receipt::done(Ok(())));
+        }
+        self.log.load(&|| self.topics.offsets_partition(true))?;
+        self.log.store(keys)
+    }
+
+    /// Delivers the effects of a change of offsets, and stores that change.
+    fn deliver_and_store(&self, mut effects: Effects) -> Result<Receipt<()>> {
+        let keys = std::mem::take(&mut effects.keys);
+        effects.deliver();
+        self.store(keys)
+    }
+
+    /// Tries again to store the offsets that the log does not have.
+    pub(crate) fn store_unstored(&self) -> Result<Receipt<()>> {
+        self.store(self.log.unstored())
+    }
+
+    /// Tells the groups that topics were created, altered or deleted.
+    pub(crate) fn update_topics(self: &Arc<Self>) -> Effects {
+        self.change(BTreeMap::new(), Coordinator::update_topics)
+    }
+
+    /// Lets the groups that have read a topic begin at the first record of its new partitions.
+    /// Returns when that is durable.
+    pub(crate) fn add_partitions(
+        self: &Arc<Self>,
+        topic: &str,
+        topic_id: u128,
+        added: Range<u32>,
+    ) -> Result<()> {
+        let effects = self.change(BTreeMap::new(), |coordinator, _, _| {
+            coordinator.add_partitions(&topic.into(), topic_id, added);
+        });
+        self.deliver_and_store(effects)?.wait()
+    }
+
+    /// Removes the offsets of a deleted topic.
+    pub(crate) fn forget_topic(self: &Arc<Self>, topic: &str, topic_id: u128) -> Result<()> {
+        let effects = self.change(BTreeMap::new(), |coordinator, _, _| {
+            coordinator.forget_topic(topic, topic_id);
+        });
+        self.deliver_and_store(effects).map(drop)
+    }
+
+    /// Deletes the offsets of a group. Returns when that is durable.
+    ///
+    /// # Errors
+    /// `Conflict` if the group has members, `NotFound` if it has no offsets.
+    pub(crate) fn delete(self: &Arc<Self>, name: &str) -> Result<()> {
+        ensure_group_name(name)?;
+        let command = Command::DeleteGroup { group: name.into() };
+        if let Some(replication) = self.replication.get() {
+            let waiting = Arc::<Waiting>::default();
+            replication.submit(command.into(), waiting.clone())?;
+            return Receipt::<()>::pending(waiting, 0).wait();
+        }
+        match self.apply(&command, BTreeMap::new()) {
+            Ok(effects) => self.deliver_and_store(effects)?.wait(),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                // An earlier deletion may have failed before it was stored.
+                let mut keys = self.log.unstored();
+                keys.retain(|(group, _)| **group == *name);
+                self.store(keys)?.wait().and(Err(error))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The names of the groups that have members or offsets, in order.
+    pub(crate) fn names(&self) -> Vec<String> {
+        let coordinator = self.coordinator.lock();
+        let names = coordinator.group_names().into_iter();
+        names.map(|name| name.to_string()).collect()
+    }
+
+    /// The groups that have committed one of these offsets of a partition, each with its offset.
+    pub(crate) fn committed_within(
+        &self,
+        partition: &TopicPartition,
+        topic_id: u128,
+        offsets: &Range<u64>,
+    ) -> Vec<(Arc<str>, u64)> {
+        let mut found = Vec::new();
+        for (name, group) in &self.coordinator.lock().offsets().groups {
+            if let Some(committed) = group.partitions.get(partition)
+                && committed.topic_id == topic_id
+                && offsets.contains(&committed.offset.offset)
+            {
+                found.push((name.clone(), committed.offset.offset));
+            }
+        }
+        found
+    }
+
+    /// The offset that a group has committed. `topic_id` is that of the present topic.
+    fn committed(
+        &self,
+        group: &Arc<str>,
+        partition: &TopicPartition,
+        topic_id: u128,
+    ) -> Option<CommittedOffset> {
+        let committed = self.log.last_commit(group, partition)?;
+        (committed.topic_id == topic_id).then_some(committed.offset)
     }
 
     /// Describes a group. `open` returns the id and a partition of a topic, if the topic exists.
     ///
     /// # Errors
-    /// `NotFound` if the group has no members and has committed nothing.
+    /// `NotFound` if the group has no members and no offsets. `InvalidInput` for a wrong name.
     pub(crate) fn describe(
         &self,
         name: &str,
         open: impl Fn(&TopicPartition) -> Result<(u128, Result<Partition>)>,
     ) -> Result<GroupDescription> {
-        let name = Arc::<str>::from(name);
-        let live = find(&self.live.lock(), &name);
-        let (mut state, assignor, mut members) =
-            live.map_or((GroupState::Empty, None, Vec::new()), |group| {
-                let members = group.members.lock();
-                let descriptions = members
-                    .descriptions()
-                    .into_iter()
-                    .map(|(_, description)| description)
-                    .collect();
-                (
-                    members.state(),
-                    members.assignor().map(|assignor| assignor.name().into()),
-                    descriptions,
-                )
-            });
-        if let Some(others) = self.elsewhere.lock().get(&name) {
-            state = if state == GroupState::Empty {
-                GroupState::Stable
-            } else {
-                state
-            };
-            members.extend(others.iter().cloned());
-        }
-        let mut owners = BTreeMap::new();
-        owners.extend(
-            self.offsets
-                .partitions(&name)
-                .into_iter()
-                .map(|partition| (partition, None)),
-        );
-        for member in &members {
-            owners.extend(
-                member
-                    .partitions
-                    .iter()
-                    .map(|partition| (partition.clone(), Some(member.member_id.clone()))),
-            );
-        }
-        if owners.is_empty() && members.is_empty() {
+        ensure_group_name(name)?;
+        let coordinator = self.coordinator.lock();
+        let members = coordinator.members(name).cloned();
+        let offsets = coordinator.offsets().groups.get(name);
+        let committed = offsets.into_iter().flat_map(|it| it.partitions.keys());
+        let mut holders: BTreeMap<_, _> = committed.map(|it| (it.clone(), None)).collect();
+        drop(coordinator);
+        if members.is_none() && holders.is_empty() {
             bail!(NotFound, "there is no group {name}");
         }
-        let describe = |(partition, member_id)| {
+        let mut group = GroupDescription {
+            name: name.into(),
+            state: GroupState::Empty,
+            assignor: Arc::default(),
+            members: Vec::new(),
+            partitions: Vec::new(),
+        };
+        if let Some(mut members) = members {
+            group.state = if members.is_stable() {
+                GroupState::Stable
+            } else {
+                GroupState::CompletingRebalance
+            };
+            if let Some(local) = self.find(name) {
+                local.preview_assignment(&mut members);
+            }
+            group.assignor = members.assignor().cloned().unwrap_or_default();
+            group.members = describe_members(&members);
+            let held = members.holders();
+            holders.extend(held.map(|(it, id)| (it.clone(), Some(id.to_string()))));
+        }
+        let mut logs = Vec::new();
+        for (partition, member_id) in holders {
             let (committed, log) = match open(&partition) {
-                Ok((topic_id, log)) => (
-                    self.offsets.committed(&name, &partition, topic_id),
-                    log.ok(),
-                ),
+                Ok((topic_id, log)) => {
+                    (self.committed(&group.name, &partition, topic_id), log.ok())
+                }
                 // The topic was deleted.
-                Err(error) if error.kind() == ErrorKind::NotFound => return None,
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 Err(_) => (None, None),
             };
-            let log_end_offset = log.map(|log| log.log_end_offset());
-            Some(GroupPartition {
+            group.partitions.push(GroupPartition {
                 partition,
                 committed,
-                log_end_offset,
+                log_end_offset: None,
                 member_id,
-            })
-        };
-        let partitions = owners.into_iter().filter_map(describe).collect();
-        Ok(GroupDescription {
-            name,
-            state,
-            assignor: assignor.unwrap_or_default(),
-            members,
-            partitions,
-        })
+            });
+            logs.push(log);
+        }
+        // In a cluster, ask for all ends at once. Without a response, the last known ends count.
+        let _ = Partition::ask_leaders(logs.iter().flatten());
+        for (partition, log) in group.partitions.iter_mut().zip(logs) {
+            partition.log_end_offset = log.map(|log| log.known_offsets().end);
+        }
+        Ok(group)
     }
 }
 
-fn find(live: &[Arc<Group>], name: &str) -> Option<Arc<Group>> {
-    live.binary_search_by_key(&name, |group| &group.name)
-        .ok()
-        .map(|at| live[at].clone())
-}
-
-impl Group {
-    /// Looks at the members or changes them. Then it wakes those that have to poll.
-    pub(crate) fn with<T>(self: &Arc<Self>, act: impl FnOnce(&mut Members, Duration) -> T) -> T {
-        let mut members = self.members.lock();
-        let (now, planned, was_empty) = (
-            self.timer.clock.now(),
-            members.next_expiry,
-            members.is_empty(),
-        );
-        let result = act(&mut members, now);
-        self.announce(members, now, planned, was_empty);
-        result
+/// The calls of a cluster, whose catalog changes the coordinator.
+#[cfg(any(test, feature = "cluster"))]
+impl Groups {
+    /// Sends all commands through `replication` from now on. No member may have joined yet.
+    pub(crate) fn replicate(&self, replication: Arc<dyn Replication>) {
+        self.replication.get_or_init(|| replication);
+        self.log.retire();
     }
 
-    /// Tells the offsets, the other brokers, the timer and the members of a change. `planned` and `was_empty` are from before it.
-    fn announce(
-        self: &Arc<Self>,
-        mut members: MutexGuard<'_, Members>,
-        now: Duration,
-        planned: Option<Duration>,
-        was_empty: bool,
-    ) {
-        if members.is_empty() != was_empty {
-            self.offsets.set_has_members(&self.name, was_empty);
-        }
-        #[cfg(feature = "cluster")]
-        if let Some((_, replication)) = self.offsets.replication.get() {
-            // Under the lock, so that the other brokers hear of everything in order.
-            self.tell_others(&**replication, &members);
-        }
-        let next_expiry = members.next_expiry.filter(|next| Some(*next) != planned);
-        let wakers = std::mem::take(&mut members.wakers);
-        let notices = std::mem::take(&mut members.notices);
-        drop(members);
-        for notice in notices {
-            self.send_event(notice);
-        }
-        if let Some(next) = next_expiry {
-            self.timer
-                .add(next.saturating_sub(now), Arc::downgrade(self));
-        }
-        wakers.into_iter().for_each(Waker::wake);
+    /// Sets the name that this process has in its cluster.
+    pub(crate) fn set_host(&self, host: Host) {
+        self.host.get_or_init(|| host);
     }
 
-    #[cold]
-    fn send_event(&self, notice: Notice) {
-        let group = &*self.name;
-        match notice {
-            Notice::Rebalance {
-                generation,
-                members,
-                partitions,
-            } => {
-                tracing::info!(
-                    group,
-                    generation,
-                    members,
-                    partitions,
-                    "the group rebalances"
-                );
-            }
-            Notice::Late { member, limit } => tracing::warn!(
-                group,
-                member,
-                poll_interval_max = ?limit,
-                "a member has not polled in time, and other members may take its partitions"
-            ),
-            Notice::SessionExpired { member, limit } => tracing::warn!(
-                group,
-                member,
-                session_timeout = ?limit,
-                "a static member has not returned in time, and is expelled"
-            ),
+    pub(crate) fn coordinator(&self) -> &Arc<Mutex<Coordinator>> {
+        &self.coordinator
+    }
+
+    /// Acts on the events of the commands that the catalog has applied.
+    pub(crate) fn dispatch_events(&self) {
+        let mut effects = Effects::default();
+        let mut coordinator = self.coordinator.lock();
+        for (group, event) in coordinator.take_events() {
+            self.dispatch(group, event, &mut effects);
         }
+        drop(coordinator);
+        effects.deliver();
+    }
+
+    /// Lets all members look at the coordinator, because a snapshot has replaced it.
+    pub(crate) fn notify_all(&self) {
+        let mut effects = Effects::default();
+        let groups: Vec<_> = self.in_use.lock().values().cloned().collect();
+        for group in groups.iter().filter_map(Weak::upgrade) {
+            group.notify_all(&mut effects.wakers);
+        }
+        effects.deliver();
     }
 }
 
-impl Work for Group {
+/// Expels the static members that have not returned in time.
+impl Work for Groups {
     fn run(self: Arc<Self>) {
-        self.with(Members::expire);
+        let now = self.timer.clock.now();
+        self.sessions.lock().planned.take_if(|it| *it <= now);
+        let commands = self.time_sessions(&self.coordinator.lock(), now);
+        for command in commands {
+            if let Ok(effects) = self.apply(&command, BTreeMap::new()) {
+                effects.deliver();
+            }
+        }
+    }
+}
+
+impl From<Command> for replication::Command {
+    fn from(command: Command) -> Self {
+        Self::Group {
+            command,
+            leader_epoch: None,
+        }
     }
 }

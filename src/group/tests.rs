@@ -1,18 +1,13 @@
-//! Tables and random sequences for the rules of groups, beside a plain model.
+//! The assignors, checked by tables and against the best possible assignment.
 
-use super::members::{MemberId, Members, Owner, Profile, TopicFacts};
-use super::{Assignor, GroupState, MemberDescription};
-use crate::support::{repeat, size};
+mod model;
+
+use super::{Assignor, MemberDescription};
 use crate::{ErrorKind, TopicPartition};
 use fastrand::Rng;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::task::Waker;
 use std::time::Duration;
-
-const POLL_INTERVAL: Duration = Duration::from_secs(60);
-const SESSION: Duration = Duration::from_secs(10);
 
 fn partition(topic: &str, partition: u32) -> TopicPartition {
     TopicPartition {
@@ -46,7 +41,8 @@ fn partitions(topics: &[(&str, u32)], members: &[MemberDescription]) -> Vec<Topi
         .collect()
 }
 
-/// SEMANTICS 35: range assigns topic by topic, and members with different subscriptions are served. Some may get nothing.
+/// SEMANTICS 35: range assigns topic by topic, and members with different subscriptions are served.
+/// Some may get nothing.
 #[test]
 fn range_and_round_robin_share_as_kafka_does() {
     use Assignor::{Range, RoundRobin};
@@ -97,7 +93,8 @@ fn range_and_round_robin_share_as_kafka_does() {
     }
 }
 
-/// The sum of the squares of all shares, which is least if they are as even as can be, and the partitions that have left their owner.
+/// The sum of the squares of all shares, which is least if they are as even as can be, and the
+/// partitions that have left their owner.
 fn score(owners: &[usize], before: &[Option<usize>]) -> (usize, usize) {
     let share = |member| owners.iter().filter(|owner| **owner == member).count();
     let moves = owners
@@ -270,275 +267,6 @@ fn a_rule_that_fails_is_an_error() {
         error("gave u-0 to member 2, which does not exist or has not subscribed to it")
     );
     assert_eq!(assign(&[]), error("panicked"));
-}
-
-/// A group as its members see it.
-#[derive(Default)]
-struct Model {
-    members: Members,
-    topics: BTreeMap<Arc<str>, TopicFacts>,
-    views: BTreeMap<MemberId, View>,
-    now: Duration,
-    /// How often a partition has got another owner.
-    moves: u64,
-}
-
-/// A member as it sees itself.
-#[derive(Default)]
-struct View {
-    topics: BTreeSet<Arc<str>>,
-    instance_id: Option<Arc<str>>,
-    owned: BTreeMap<TopicPartition, Owner>,
-    /// It was told to give these up, and does so some time later.
-    revoked: Vec<TopicPartition>,
-    /// It has left, and may return.
-    is_away: bool,
-    /// It waits inside a poll.
-    is_waiting: bool,
-    last_seen: Duration,
-}
-
-impl View {
-    fn is_alive(&self, now: Duration) -> bool {
-        self.is_waiting || now < self.last_seen + if self.is_away { SESSION } else { POLL_INTERVAL }
-    }
-}
-
-impl Model {
-    fn update_topics(&mut self) {
-        self.members
-            .update_topics(&|topic| self.topics.get(topic).copied());
-    }
-
-    fn join(&mut self, random: &mut Rng) {
-        let topics: BTreeSet<_> = ["a", "b", "c"]
-            .into_iter()
-            .filter(|_| random.u8(..) < 200)
-            .map(Arc::from)
-            .collect();
-        let instance_id = (random.u8(..) < 80).then(|| Arc::from(["x", "y"][random.usize(..2)]));
-        let profile = Profile {
-            instance_id: instance_id.clone(),
-            client_id: "annals".into(),
-            topics: topics.clone(),
-            chooses_topics: false,
-            assignors: vec![Assignor::CooperativeSticky],
-            poll_interval_max: POLL_INTERVAL,
-            session_timeout: SESSION,
-            waker: Waker::noop().clone(),
-        };
-        let id = self
-            .members
-            .join(profile, &|topic| self.topics.get(topic).copied(), self.now)
-            .unwrap();
-        if let Some(instance_id) = &instance_id {
-            let old = self
-                .views
-                .iter()
-                .find(|(_, view)| view.instance_id.as_ref() == Some(instance_id))
-                .map(|(id, _)| *id);
-            if let Some((old, view)) = old.and_then(|old| self.views.remove_entry(&old)) {
-                assert_eq!(
-                    self.members.poll(old, self.now).unwrap_err().kind(),
-                    ErrorKind::Fenced
-                );
-                for (partition, owner) in view.owned {
-                    assert!(
-                        self.members
-                            .check_owner(&partition, owner, self.now)
-                            .is_err()
-                    );
-                }
-            }
-        }
-        self.views.insert(
-            id,
-            View {
-                topics,
-                instance_id,
-                last_seen: self.now,
-                ..View::default()
-            },
-        );
-    }
-
-    fn poll(&mut self, id: MemberId, waits: bool) {
-        let now = self.now;
-        let view = self.views.get_mut(&id).unwrap();
-        let revoked = std::mem::take(&mut view.revoked);
-        view.owned
-            .retain(|partition, _| !revoked.contains(partition));
-        self.members
-            .release(id, |partition| revoked.contains(partition));
-        if let Some(assignment) = self.members.poll(id, now).unwrap() {
-            assert_eq!(assignment.late_by.is_some(), !view.is_alive(now));
-            for (partition, owner) in &assignment.owned {
-                if self.views[&id].owned.get(partition) == Some(owner) {
-                    continue;
-                }
-                assert!(self.views[&id].topics.contains(&partition.topic));
-                // SEMANTICS 29: the owner before has given it up, or it did not poll in time.
-                for (other, view) in self.views.iter().filter(|(other, _)| **other != id) {
-                    let Some(theirs) = view.owned.get(partition) else {
-                        continue;
-                    };
-                    assert!(
-                        !view.is_alive(now) || view.is_away,
-                        "{partition} was taken from {other}"
-                    );
-                    assert!(self.members.check_owner(partition, *theirs, now).is_err());
-                }
-                self.moves += 1;
-            }
-            let view = self.views.get_mut(&id).unwrap();
-            assert!(assignment.owned.is_sorted());
-            (view.owned, view.revoked) =
-                (assignment.owned.into_iter().collect(), assignment.revoked);
-        }
-        if waits {
-            self.members.wait(id);
-        }
-        let view = self.views.get_mut(&id).unwrap();
-        (view.last_seen, view.is_waiting) = (now, waits);
-        for (partition, owner) in &view.owned {
-            assert!(
-                self.members.check_owner(partition, *owner, now).is_ok(),
-                "a member cannot commit what it owns"
-            );
-        }
-    }
-
-    fn change_topic(&mut self, random: &mut Rng) {
-        let topic: Arc<str> = ["a", "b", "c"][random.usize(..3)].into();
-        match self.topics.get_mut(&topic) {
-            Some(facts) if random.bool() => facts.partition_count += 1,
-            Some(_) => drop(self.topics.remove(&topic)),
-            None => drop(self.topics.insert(
-                topic,
-                TopicFacts {
-                    id: random.u128(..),
-                    partition_count: random.u32(1..8),
-                },
-            )),
-        }
-        self.update_topics();
-        // What is gone cannot be committed, even before its owners hear of it.
-        for view in self.views.values_mut() {
-            view.owned.retain(|partition, owner| {
-                let is_there = self.topics.contains_key(&partition.topic);
-                assert!(
-                    is_there
-                        || self
-                            .members
-                            .check_owner(partition, *owner, self.now)
-                            .is_err()
-                );
-                is_there
-            });
-        }
-    }
-
-    fn step(&mut self, random: &mut Rng) {
-        self.now += Duration::from_millis(random.u64(..3000));
-        self.members.expire(self.now);
-        self.views
-            .retain(|_, view| !view.is_away || view.is_alive(self.now));
-        let present: Vec<_> = self
-            .views
-            .iter()
-            .filter(|(_, view)| !view.is_away)
-            .map(|(id, _)| *id)
-            .collect();
-        let any = random.choice(&present).copied();
-        match (random.u8(..100), any) {
-            (0..6, _) if self.views.len() < 12 => self.join(random),
-            (6..10, Some(id)) => {
-                self.members.leave(id, self.now);
-                let view = self.views.get_mut(&id).unwrap();
-                (view.is_away, view.is_waiting, view.last_seen) = (true, false, self.now);
-                if view.instance_id.is_none() {
-                    self.views.remove(&id);
-                }
-            }
-            (10..12, _) => self.change_topic(random),
-            (12..14, Some(id)) => {
-                let topics = names(["a", "a b", "b c"][random.usize(..3)]);
-                self.members
-                    .subscribe(id, topics.clone(), false, &|topic| {
-                        self.topics.get(topic).copied()
-                    })
-                    .unwrap();
-                self.views.get_mut(&id).unwrap().topics = topics;
-            }
-            (_, Some(id)) => self.poll(id, random.bool()),
-            _ => {}
-        }
-    }
-
-    /// When nothing happens any more, each partition has one owner, and no member gets much less than another one.
-    fn settle(&mut self) {
-        self.now += SESSION;
-        self.members.expire(self.now);
-        self.views.retain(|_, view| !view.is_away);
-        // They hear what to give up, give it up, and get it. A member that was late may begin all this in the first round.
-        for _ in 0..4 {
-            let ids: Vec<_> = self.views.keys().copied().collect();
-            ids.into_iter().for_each(|id| self.poll(id, false));
-        }
-        assert_eq!(
-            self.members.state(),
-            if self.views.is_empty() {
-                GroupState::Empty
-            } else {
-                GroupState::Stable
-            }
-        );
-        for (topic, facts) in &self.topics {
-            for partition in (0..facts.partition_count).map(|number| partition(topic, number)) {
-                let owners = self
-                    .views
-                    .values()
-                    .filter(|view| view.owned.contains_key(&partition))
-                    .count();
-                let is_wanted = self.views.values().any(|view| view.topics.contains(topic));
-                assert_eq!(owners, usize::from(is_wanted), "{partition}");
-            }
-        }
-        for few in self.views.values() {
-            for many in self
-                .views
-                .values()
-                .filter(|many| many.owned.len() > few.owned.len() + 1)
-            {
-                assert!(
-                    many.owned
-                        .keys()
-                        .all(|partition| !few.topics.contains(&partition.topic)),
-                    "the shares are not even: {:?}",
-                    self.members.descriptions()
-                );
-            }
-        }
-    }
-}
-
-/// SEMANTICS 29, 30, 34, 35, 39
-#[test]
-fn a_partition_has_one_owner_whoever_comes_and_goes() {
-    let moves = AtomicU64::new(0);
-    repeat("groups beside a model", size(100, 5_000, 100_000), |seed| {
-        let (mut model, random) = (Model::default(), &mut Rng::with_seed(seed));
-        for _ in 0..5 {
-            (0..random.usize(10..200)).for_each(|_| model.step(random));
-            model.settle();
-        }
-        moves.fetch_add(model.moves, Relaxed);
-        1
-    });
-    println!(
-        "figure: groups beside a model, partitions that got an owner: {}",
-        moves.into_inner()
-    );
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::handler::{Parameters, Reply};
 use super::overview::{broker_health, partition_health, partitions};
 use crate::broker::Broker;
-use crate::group::offsets::OFFSETS_TOPIC;
+use crate::group::OFFSETS_TOPIC;
 use crate::health::{Activity, Failure, Health, SyncTimes};
 use crate::partition::{Partition, PartitionStats};
 use crate::{ErrorKind, Result};

@@ -237,14 +237,6 @@ impl Truncations {
     }
 }
 
-/// How often a log has lost records other than at its start. These counts survive a restart.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Revision {
-    pub(crate) truncations: u64,
-    /// Compactions that have removed tombstones.
-    pub(crate) purges: u32,
-}
-
 /// What readers have to know about compactions and truncations, also those of earlier processes.
 ///
 /// Most of it is a copy of the file `state`, so that readers need not wait for a sync.

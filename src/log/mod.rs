@@ -68,7 +68,7 @@ mod unreported;
 mod upkeep;
 mod write;
 
-pub(crate) use bounds::Revision;
+pub(crate) use crate::record::Revision;
 pub(crate) use fetch::{FetchLimits, Fetched, OffsetQuery, Offsets};
 pub(crate) use producers::ProducerDescription;
 pub(crate) use reader::LogReader;

@@ -109,6 +109,14 @@ impl fmt::Display for TopicPartition {
     }
 }
 
+/// How often a log has lost records other than at its start. These counts survive a restart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) struct Revision {
+    pub(crate) truncations: u64,
+    /// Compactions that have removed tombstones.
+    pub(crate) purges: u32,
+}
+
 /// A name and a value that are stored with a record.
 ///
 /// A record can have several headers of one name.

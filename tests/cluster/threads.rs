@@ -460,45 +460,29 @@ fn commits_in_an_outage_are_not_taken_for_stored() {
         .append([Record::new("a")])
         .wait()
         .unwrap();
-    let [mut old, mut new] =
-        [("old", StartAt::Earliest), ("new", StartAt::Latest)].map(|(group, start)| {
-            broker
-                .consumer()
-                .group(group)
-                .subscribe(["orders"])
-                .start_at(start)
-                .build()
-                .unwrap()
+    let member = broker.consumer().subscribe(["orders"]);
+    let mut old = member.clone().group("old").build().unwrap();
+    // The outage begins when this member has got its partition, and before it commits its start.
+    let others = [1, 2].map(|at| servers[at].is_silent.clone());
+    let new = member
+        .group("new")
+        .start_at(StartAt::Latest)
+        .on_rebalance(move |event| {
+            if let annals::Rebalance::Assigned(_) = event {
+                others
+                    .iter()
+                    .for_each(|it| it.store(true, Ordering::Relaxed));
+            }
         });
+    let mut new = new.build().unwrap();
     wait_for("record", || {
         (old.poll(Duration::from_millis(100)).unwrap().len() == 1).then_some(())
     });
     old.commit().wait().unwrap();
-    wait_for("partition", || {
-        broker
-            .describe_group("new")
-            .unwrap()
-            .members
-            .pop()?
-            .partitions
-            .pop()
-    });
-
-    servers[1..]
-        .iter()
-        .for_each(|server| server.is_silent.store(true, Ordering::Relaxed));
-    // The other brokers may have another offset by now.
-    let same = old.commit();
-    thread::sleep(Duration::from_millis(100));
-    // This commits where the group begins.
-    assert_eq!(partitions_of(&mut new), 1);
-    same.wait().unwrap_err();
-    wait_for("failure", || {
-        new.committed(("orders", 0))
-            .unwrap()
-            .is_none()
-            .then_some(())
-    });
+    wait_for("partition", || (partitions_of(&mut new) == 1).then_some(()));
+    // The other brokers may have another offset by now. The start fails together with this commit.
+    old.commit().wait().unwrap_err();
+    assert_eq!(new.committed(("orders", 0)).unwrap(), None);
     servers[1..]
         .iter()
         .for_each(|server| server.is_silent.store(false, Ordering::Relaxed));

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const MAGIC: &[u8; 8] = b"annalcls";
-const VERSION: u32 = 7;
+const VERSION: u32 = 8;
 
 pub(crate) type HardStateFile = AtomicFile<HardState>;
 pub(crate) type CheckpointFile = AtomicFile<Checkpoint>;

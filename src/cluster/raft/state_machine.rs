@@ -19,11 +19,9 @@ use crate::cluster::raft::hard_state::CheckpointFile;
 use crate::cluster::raft::log_store::Journal;
 use crate::cluster::replica_log::ReplicaLog;
 use crate::cluster::state::catalog::{TopicState, parse_settings};
-use crate::cluster::state::groups::GroupState;
 use crate::cluster::state::shard::PartitionState;
 use crate::cluster::state::{Digest, Session, Snapshot, SnapshotMeta, State};
 use crate::cluster::types::{Entry, LogId, StoredMembers, Types, ensure_level, on_disk};
-use crate::group::{Groups, MemberDescription};
 use crate::record::{FRAME_LEN, place};
 use crate::replication::{CATALOG, Command, diverged, shard_of};
 use crate::{Error, ErrorKind, Result};
@@ -31,7 +29,7 @@ use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -49,7 +47,8 @@ type LogRanges = BTreeMap<(u128, u32), Range<u64>>;
 pub(crate) fn initial_state(broker: &Broker, shard: u32) -> Result<State> {
     let mut state = State::default();
     if shard == CATALOG {
-        state.catalog.offsets = broker.groups_here().offsets.all();
+        let alone = broker.groups_here().coordinator().lock();
+        state.catalog.adopt_offsets(&alone);
     }
     for name in broker.topics()? {
         let topic = broker.topic(&name)?;
@@ -60,7 +59,7 @@ pub(crate) fn initial_state(broker: &Broker, shard: u32) -> Result<State> {
                 settings: options.to_text(id),
                 partition_count: options.partitions,
             };
-            state.catalog.topics.insert(id, row);
+            state.catalog.insert_topic(id, row);
             continue;
         }
         for partition in
@@ -147,6 +146,9 @@ impl StateMachine {
             proposals,
             metadata,
         };
+        if shard == CATALOG {
+            share_coordinator(&mut machine.inner.lock().state, &machine.broker.upgrade()?);
+        }
         if known.is_installing {
             // A crash has interrupted the installation of a snapshot.
             machine.install_topics(&state)?;
@@ -196,15 +198,6 @@ impl StateMachine {
             );
         }
         Ok(is_stopped)
-    }
-
-    /// Replaces the offsets and assignments of this broker's groups with those in the state.
-    pub(crate) fn sync_all_groups(&self) -> Result<()> {
-        let (state, broker) = (self.state(), self.broker.upgrade()?);
-        let groups = broker.groups_here();
-        groups.offsets.follow_all(&state.catalog.offsets)?;
-        self.sync_groups(&state, groups);
-        Ok(())
     }
 
     /// Calls `act` with the state, on a blocking thread, because its lock is held during disk work.
@@ -273,7 +266,6 @@ impl StateMachine {
                             .inspect_err(|error| self.fail(error))?;
                         state.forget_removed_nodes();
                         self.metadata.publish_placement(state);
-                        self.sync_groups(state, broker.groups_here());
                     }
                 }
             }
@@ -286,6 +278,8 @@ impl StateMachine {
             drop(inner);
             if self.shard == CATALOG {
                 self.metadata.note_applied(entry.log_id.index);
+                // Only now, so that members find the topics that they hear of.
+                broker.groups_here().dispatch_events();
             }
             if let Some(session) = done {
                 self.proposals.complete(session);
@@ -338,14 +332,14 @@ impl StateMachine {
         let mut outcomes = Vec::with_capacity(commands.len());
         for command in &commands {
             let old_end = inner.state.shard.end_before(command);
-            let outcome = inner.state.apply(command, sender.node);
+            let outcome = inner.state.apply(command);
             match &outcome {
                 // The batch is a duplicate, and the log has it already.
                 Ok(offsets) if old_end.is_some_and(|end| offsets.start < end) => {}
                 Ok(offsets) => {
-                    self.apply_to_broker(inner, broker, command, is_own, offsets.start, index)?
+                    self.apply_to_broker(inner, broker, command, offsets.start, index)?
                 }
-                Err(_) => sync_refused_commit(&inner.state, broker, command, is_own)?,
+                Err(_) => {}
             }
             outcomes.push(outcome);
         }
@@ -358,19 +352,17 @@ impl StateMachine {
         Ok(is_own.then_some(session))
     }
 
-    /// Updates the topics, partitions and groups of this broker after the state has accepted a
-    /// command. `is_own` says that this broker has submitted it. `offset` is the first offset of an
-    /// append, and `index` is that of the entry.
+    /// Updates the topics and partitions of this broker after the state has accepted a command.
+    /// `offset` is the first offset of an append, and `index` is that of the entry.
     fn apply_to_broker(
         &self,
         inner: &mut Inner,
         broker: &Broker,
         command: &Command,
-        is_own: bool,
         offset: u64,
         index: u64,
     ) -> Result<()> {
-        let (state, groups, metadata) = (&inner.state, broker.groups_here(), &self.metadata);
+        let (state, metadata) = (&inner.state, &self.metadata);
         match command {
             Command::Append {
                 topic_id,
@@ -411,10 +403,6 @@ impl StateMachine {
                 })?;
                 return Ok(());
             }
-            // An own commit must not overwrite a later one that is still in flight. A commit of
-            // another broker may, because that broker owns the partition.
-            Command::Commit { entries, .. } => return groups.offsets.follow(entries, !is_own),
-            Command::AgeGroups { .. } => return sync_offsets(state, groups),
             Command::CreateTopic { name, settings } => {
                 let (id, options) = parse_settings(settings)?;
                 metadata.note_change(index);
@@ -426,7 +414,6 @@ impl StateMachine {
                 metadata.note_change(index);
                 broker.apply_alteration(name, options)?;
                 metadata.set(id, name, options.partitions);
-                sync_offsets(state, groups)?;
             }
             Command::DeleteTopic { name, topic_id } => {
                 // A later `ForgetTopic` then waits for this entry, so no broker forgets partitions
@@ -434,33 +421,11 @@ impl StateMachine {
                 metadata.note_change(index);
                 metadata.remove(*topic_id);
                 broker.apply_deletion(name, *topic_id)?;
-                sync_offsets(state, groups)?;
             }
-            Command::Place { .. } => {
-                metadata.publish_placement(state);
-                return Ok(());
-            }
-            Command::ForgetTopic { .. } => return Ok(()),
-            Command::SetMembers { .. }
-            | Command::Release { .. }
-            | Command::RemoveMembers { .. } => {}
+            Command::Place { .. } => metadata.publish_placement(state),
+            Command::ForgetTopic { .. } | Command::Group { .. } | Command::AgeGroups { .. } => {}
         }
-        self.sync_groups(state, groups);
         Ok(())
-    }
-
-    /// Updates the assignments of this broker's groups from the state.
-    fn sync_groups(&self, state: &State, groups: &Groups) {
-        groups.set_removals(state.catalog.removals_of(self.proposals.node()));
-        // A local group that has lost all its members is no longer in the state.
-        let names: BTreeSet<_> = groups
-            .names()
-            .into_iter()
-            .chain(state.catalog.groups.keys().cloned())
-            .collect();
-        names
-            .iter()
-            .for_each(|name| sync_group(state, groups, name, self.proposals.node()));
     }
 
     /// Syncs the partitions, and then stores the state that they have reached.
@@ -536,6 +501,8 @@ impl StateMachine {
         }
         inner.state = state;
         if self.shard == CATALOG {
+            // First, so that members know of a deleted topic before its files are gone.
+            share_coordinator(&mut inner.state, &broker);
             // From here on, a restart continues with the snapshot, and needs no topic of the old
             // state.
             self.journal.sync()?;
@@ -557,7 +524,7 @@ impl StateMachine {
         }
         drop(inner);
         if self.shard == CATALOG {
-            self.sync_all_groups()?;
+            broker.groups_here().notify_all();
         }
         session
             .into_iter()
@@ -713,66 +680,10 @@ fn unless_unreadable<T>(result: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Updates the local offsets after a refused commit, of which a part may have been stored. If this
-/// broker has submitted it, the refused part is rolled back.
-fn sync_refused_commit(
-    state: &State,
-    broker: &Broker,
-    command: &Command,
-    is_own: bool,
-) -> Result<()> {
-    let Command::Commit { entries, .. } = command else {
-        return Ok(());
-    };
-    let stored: Vec<_> = entries
-        .iter()
-        .map(|(key, _)| (key.clone(), state.catalog.offsets.get(key).cloned()))
-        .collect();
-    broker.groups_here().offsets.follow(&stored, is_own)
-}
-
-/// Makes the local offsets match the state, except for commits that are in flight.
-fn sync_offsets(state: &State, groups: &Groups) -> Result<()> {
-    let lost = groups
-        .offsets
-        .all()
-        .into_keys()
-        .filter(|key| !state.catalog.offsets.contains_key(key))
-        .map(|key| (key, None));
-    let present = state
-        .catalog
-        .offsets
-        .iter()
-        .map(|(key, value)| (key.clone(), Some(value.clone())));
-    groups
-        .offsets
-        .follow(&lost.chain(present).collect::<Vec<_>>(), false)
-}
-
-/// Tells a local group which partitions its members may use, and which members other brokers have.
-fn sync_group(state: &State, groups: &Groups, name: &Arc<str>, own: u64) {
-    let empty = GroupState::default();
-    let group = state.catalog.groups.get(name).unwrap_or(&empty);
-    let mut others = Vec::new();
-    for (node, members) in group.members_elsewhere(own) {
-        for member in members {
-            // The state only knows which broker has a partition. That identifies the member only if
-            // the broker has a single one.
-            let partitions = if members.len() == 1 {
-                group.share(node).partitions.into_iter().collect()
-            } else {
-                Vec::new()
-            };
-            others.push(MemberDescription {
-                member_id: member.member_id.clone(),
-                instance_id: member.instance_id.clone(),
-                client_id: member.client_id.clone(),
-                topics: member.topics.clone(),
-                partitions,
-            });
-        }
-    }
-    groups.set_share(name, group.share(own), others);
+/// Makes the coordinator of the catalog's state the one that the consumers of this broker read.
+fn share_coordinator(state: &mut State, broker: &Broker) {
+    let shared = broker.groups_here().coordinator();
+    state.catalog.coordinator.move_to(shared);
 }
 
 impl RaftSnapshotBuilder<Types> for StateMachine {

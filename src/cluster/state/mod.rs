@@ -4,7 +4,7 @@
 //! depend on the time, the options of a broker or its files, or the replicas would differ.
 
 pub(super) mod catalog;
-pub(super) mod groups;
+
 pub(super) mod shard;
 
 use serde::{Deserialize, Serialize};
@@ -66,7 +66,7 @@ impl State {
     pub(crate) fn is_empty(&self) -> bool {
         self.catalog.topics.is_empty()
             && self.shard.logs.is_empty()
-            && self.catalog.offsets.is_empty()
+            && self.catalog.coordinator.lock().group_names().is_empty()
     }
 
     pub(crate) fn digest(&self) -> Digest {
@@ -103,8 +103,8 @@ impl State {
         self.catalog.forget_removed_nodes(members);
     }
 
-    /// Applies a command that `node` has submitted.
-    pub(crate) fn apply(&mut self, command: &Command, node: u64) -> Outcome {
+    /// Applies a command.
+    pub(crate) fn apply(&mut self, command: &Command) -> Outcome {
         let Self { catalog, shard, .. } = self;
         match command {
             Command::Append {
@@ -140,15 +140,16 @@ impl State {
                 settings,
             } => catalog.alter_topic(name, seen, settings)?,
             Command::DeleteTopic { name, topic_id } => catalog.delete_topic(name, *topic_id)?,
-            Command::Commit {
-                entries,
-                removals,
-                is_first,
-            } => catalog.commit_all(entries, node, *removals, *is_first)?,
+            Command::Group {
+                command,
+                leader_epoch,
+            } => {
+                if leader_epoch.is_some_and(|epoch| epoch != self.epoch) {
+                    bail!(Fenced, "the command is from a timer of an earlier leader");
+                }
+                catalog.change_groups(command)?;
+            }
             Command::AgeGroups { millis, retention } => catalog.age_groups(*millis, *retention),
-            Command::SetMembers { group, members } => catalog.set_members(group, node, members),
-            Command::Release { group, partitions } => catalog.release(group, node, partitions),
-            Command::RemoveMembers { node } => catalog.remove_members(*node),
             Command::Place {
                 shard,
                 seen,

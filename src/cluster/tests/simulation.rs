@@ -18,6 +18,7 @@ use crate::cluster::backend::{Handle, NodeCell};
 use crate::cluster::codec::Wire;
 use crate::cluster::command::{Proposal, Sender};
 use crate::cluster::context::{JournalSizes, NodeOptions};
+use crate::cluster::controller::BROKER_TIMEOUT;
 use crate::cluster::message::{CopiedRecords, Request};
 use crate::cluster::node::Node;
 use crate::cluster::proposals::{PROPOSAL_TIMEOUT, ProposalQueue};
@@ -29,6 +30,7 @@ use crate::cluster::tests::history::{Event, violations};
 use crate::cluster::transport::{Inbox, Lane, Transport};
 use crate::cluster::types::{BrokerInfo, LEVEL, Types};
 use crate::cluster::{Cluster, MemoryNetwork};
+use crate::coordinator::{self, Commit, CommitEntry, CommitKind, Committed};
 use crate::disk::{Fault, Operation, SimDisk};
 use crate::partition::Partition;
 use crate::record::{Batch, FRAME_LEN, Record, TimestampSource};
@@ -261,7 +263,7 @@ async fn start(node_options: NodeOptions, disk: SimDisk, seed: u64) -> Result<Se
     let broker = options.open_in(disk.root())?;
     let cell = NodeCell::default();
     broker
-        .replicate(number, Handle::new(cell.clone(), Duration::ZERO))
+        .replicate(Handle::new(cell.clone(), Duration::ZERO))
         .unwrap();
     let node = Node::start(&broker, node_options, seed).await?;
     cell.set(Arc::downgrade(&node)).unwrap();
@@ -364,10 +366,10 @@ async fn worker(number: u32, servers: Servers, worked: Worked, done: Arc<AtomicB
             (consumer, committed) = (None, Default::default());
         }
         for (partition, last) in (0..).zip(&mut committed) {
-            let stored = broker
-                .groups_here()
-                .offsets
-                .stored(&"workers".into(), &("orders", partition).into());
+            let coordinator = broker.groups_here().coordinator().lock();
+            let stored = coordinator
+                .offsets()
+                .get("workers", &("orders", partition).into());
             let before = std::mem::replace(last, stored.map(|stored| stored.offset.offset));
             assert!(
                 before <= *last,
@@ -704,6 +706,14 @@ impl World {
                     .iter()
                     .for_each(|number| self.disk(*number).set_budget(u64::MAX));
                 self.restart(&victims, SimDisk::after_kill).await;
+            }
+            10 if below(2) == 0 => {
+                // The group goes on without the member on this broker. Its last commit arrives
+                // afterwards, and must not move an offset back.
+                let pause = BROKER_TIMEOUT + Duration::from_millis(below(4000));
+                let end = Types::now() + pause;
+                self.net.0.lock().paused.insert(first.to_string(), end);
+                Types::sleep(pause).await;
             }
             10 => {
                 for number in victims {
@@ -1122,20 +1132,22 @@ impl World {
 
 #[test]
 fn wrong_proposals_stop_no_shard() {
-    let key = [&[0, 1, 0, 1][..], b"g", &[0, 6], b"orders", &[0; 4]].concat();
-    let value = [
-        &[0, 4][..],
-        &[0; 12],
-        &[1],
-        &[0; 8],
-        &[1, 0, 16],
-        &ORDERS.to_be_bytes(),
-    ]
-    .concat();
-    let commit = |key: &[u8], value: &[u8]| Command::Commit {
-        entries: vec![(key.to_vec(), Some(value.to_vec()))],
-        removals: None,
-        is_first: false,
+    let commit = |group: &str, metadata: &str| {
+        let entry = CommitEntry {
+            partition: ("orders", 0).into(),
+            ownership: None,
+            committed: Committed {
+                topic_id: ORDERS,
+                offset: crate::CommittedOffset::new(0).metadata(metadata),
+                revision: Default::default(),
+            },
+        };
+        Command::from(coordinator::Command::Commit(Commit {
+            group: group.into(),
+            member: None,
+            kind: CommitKind::Explicit,
+            entries: vec![entry],
+        }))
     };
     let age = || Command::AgeGroups {
         millis: u64::MAX - 1,
@@ -1211,12 +1223,20 @@ fn wrong_proposals_stop_no_shard() {
                 create("news", 9),
             ]],
         ),
-        ("a damaged key", CATALOG, vec![vec![commit(&[7], &value)]]),
-        ("a damaged value", CATALOG, vec![vec![commit(&key, &[7])]]),
+        (
+            "a group without a name",
+            CATALOG,
+            vec![vec![commit("", "")]],
+        ),
+        (
+            "a text that is too long",
+            CATALOG,
+            vec![vec![commit("g", &"x".repeat(5000))]],
+        ),
         (
             "an age that overflows",
             CATALOG,
-            vec![vec![commit(&key, &value), age(), age(), age()]],
+            vec![vec![commit("g", ""), age(), age(), age()]],
         ),
         (
             "a place for no shard",

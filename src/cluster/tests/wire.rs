@@ -9,8 +9,9 @@ use crate::cluster::replica_log::BatchSummary;
 use crate::cluster::rpc::{Header, Kind};
 use crate::cluster::state::State;
 use crate::cluster::types::{BrokerInfo, ClusterId, Entry, LeaderId, LogId, Types, Vote};
+use crate::coordinator::{self, Action, Commit, CommitEntry, CommitKind, Committed, Host, Profile};
 use crate::record::TopicPartition;
-use crate::replication::{Command, GroupMember};
+use crate::replication::Command;
 use crate::{Error, ErrorKind};
 use openraft::raft::{AppendError, AppendResult, ConflictHint, TransferLeaderRequest};
 use openraft::{EntryPayload, Membership};
@@ -20,12 +21,25 @@ use std::sync::Arc;
 
 fn commands() -> Vec<Command> {
     let partition = TopicPartition::from(("orders", 2));
-    let member = GroupMember {
-        member_id: "annals-1000001".to_owned(),
-        client_id: "annals".into(),
+    let profile = Profile {
+        host: Host {
+            node: 7,
+            session: 1,
+        },
         instance_id: Some("one".into()),
-        topics: BTreeSet::from(["orders".into()]),
-        is_late: true,
+        client_id: "annals".into(),
+        subscription: Default::default(),
+        assignors: vec!["range".into()],
+        session_timeout: std::time::Duration::MAX,
+    };
+    let entry = CommitEntry {
+        partition: partition.clone(),
+        ownership: None,
+        committed: Committed {
+            topic_id: 1 << 100,
+            offset: crate::CommittedOffset::new(3).metadata("by anna"),
+            revision: Default::default(),
+        },
     };
     vec![
         Command::Append {
@@ -53,20 +67,30 @@ fn commands() -> Vec<Command> {
             name: "orders".into(),
             topic_id: 1,
         },
-        Command::Commit {
-            entries: vec![(vec![1], Some(vec![2])), (vec![3], None)],
-            removals: Some(4),
-            is_first: true,
-        },
-        Command::SetMembers {
+        coordinator::Command::Commit(Commit {
             group: "billing".into(),
-            members: vec![member],
-        },
-        Command::Release {
+            member: None,
+            kind: CommitKind::Start,
+            entries: vec![entry],
+        })
+        .into(),
+        coordinator::Command::Member {
             group: "billing".into(),
-            partitions: vec![partition],
+            member: "annals-1".into(),
+            action: Action::Join {
+                profile,
+                previous: None,
+            },
+        }
+        .into(),
+        Command::Group {
+            command: coordinator::Command::Assign {
+                group: "billing".into(),
+                epoch: 2,
+                targets: [("annals-1".into(), vec![partition])].into(),
+            },
+            leader_epoch: Some(3),
         },
-        Command::RemoveMembers { node: 7 },
         Command::ForgetProducers {
             topic_id: 1,
             partition: 2,
@@ -271,7 +295,7 @@ fn the_bytes_of_a_frame_stay_the_same() {
         number: 1,
         cluster: Some(ClusterId(2)),
     };
-    let frame = b"\x07\x83\x67Request\x01\x02\xa1\x66Leader\x03";
+    let frame = b"\x08\x83\x67Request\x01\x02\xa1\x66Leader\x03";
     assert_eq!(header.to_frame(&Request::Leader(3).to_bytes()), frame);
     assert_eq!(Header::split(frame).unwrap(), (header, &frame[12..]));
     assert!((0..12).all(|len| Header::split(&frame[..len]).is_err()));

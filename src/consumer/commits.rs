@@ -1,0 +1,462 @@
+//! The commits of a consumer: those that the program asks for, automatic ones, and those that say
+//! where the group begins.
+//!
+//! All of them go through [`Consumer::begin_commit`]. A broker that works alone applies a commit at
+//! once. In a cluster the commit is in flight first, and [`Commits`] keeps it until its outcome has
+//! been acted on.
+
+use super::Consumer;
+use super::assigned::{Assigned, truncated_since_commit};
+use super::options::StartAt;
+use crate::coordinator::{Commit, CommitEntry, CommitKind, Committed, CommittedOffset, deleted};
+use crate::group::{Accepted, Group, LogRecords, PendingCommit};
+use crate::health::Activity;
+use crate::receipt::{Appended, Receipt, RefusedCommit};
+use crate::record::{RecordRef, TopicPartition};
+use crate::{Error, ErrorKind, Result};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::task::Waker;
+
+/// The commits of a consumer that need more attention.
+#[derive(Default)]
+pub(super) struct Commits {
+    /// The commits in flight that the consumer has made by itself, oldest first.
+    own: VecDeque<Arc<PendingCommit>>,
+    /// The last commit that was sent to the cluster for each partition. If it fails, `close`
+    /// returns its error.
+    last: Mutex<BTreeMap<TopicPartition, (Committed, Arc<PendingCommit>)>>,
+    /// The error of an automatic commit. The next automatic commit returns it.
+    failure: Option<Error>,
+    /// The cluster has not taken the start of the group, so it has to be committed again.
+    is_start_lost: bool,
+    /// The start of the group counts, but is not stored. Each poll tries to store it.
+    is_start_unstored: bool,
+}
+
+impl Consumer {
+    /// Commits the positions of all partitions: everything that polls have returned.
+    ///
+    /// The commit counts at once, and in a cluster when its receipt is done. The receipt is done
+    /// when the commit is durable, and so are the records before it. Many commits share a sync.
+    /// A commit that is refused for one partition changes no other partition.
+    ///
+    /// To stop in the middle of a poll, use [`commit_through`](Self::commit_through), or read with
+    /// a [`RecordStream`], which commits only what was acknowledged.
+    ///
+    #[doc = example!(consumer)]
+    /// consumer.poll(Duration::ZERO)?;
+    /// consumer.commit().wait()?;
+    /// let mut next = broker.consumer().group("billing").subscribe(["orders"]).build()?;
+    /// assert!(next.poll(Duration::ZERO)?.is_empty());
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// Through the receipt:
+    /// - `Fenced`: the member has lost a partition, usually because it was late.
+    /// - `InvalidInput`: the consumer has no group. `Conflict`: it is not a member, and the group
+    ///   has members.
+    /// - `NotFound`: a topic was deleted, or a partition does not belong to this consumer.
+    /// - `OutOfRange`: the position is beyond the end of the partition.
+    /// - `Unavailable`: a partition is not open yet, or a cluster has no majority.
+    /// - `OutcomeUnknown`: a cluster has not responded in time, and may still take the commit.
+    /// - `NoSpace`, `Poisoned`, `Io`: the commit cannot be stored.
+    #[doc(alias = "commitSync")]
+    #[doc(alias = "commitAsync")]
+    pub fn commit(&self) -> Receipt<()> {
+        let open = self
+            .partitions
+            .iter()
+            .filter(|assigned| assigned.log.is_some());
+        self.commit_offsets(
+            open.map(|assigned| (assigned.partition.clone(), assigned.finished_end())),
+        )
+    }
+
+    /// Commits one record and all before it in its partition.
+    ///
+    #[doc = example!(consumer)]
+    /// let records = consumer.poll(Duration::ZERO)?;
+    /// consumer.commit_through(&records.first().unwrap()).wait()?; // only "a" is done
+    /// assert_eq!(consumer.committed(("orders", 0))?, Some(1.into()));
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// As [`commit`](Self::commit). `NotFound` also for a record of a deleted topic, or one that
+    /// another [`Broker`](crate::Broker) has read.
+    pub fn commit_through(&self, record: &RecordRef<'_>) -> Receipt<()> {
+        let partition = record.topic_partition();
+        let log = self
+            .find(partition)
+            .ok()
+            .and_then(|index| self.partitions[index].log.as_ref());
+        if log.is_some_and(|log| !log.is_of_same_topic(record)) {
+            return Receipt::done(Err(error!(
+                NotFound,
+                "the record is not of {partition}, but of another topic with this name"
+            )));
+        }
+        self.commit_offsets([(partition.clone(), record.offset() + 1)])
+    }
+
+    /// Commits these offsets.
+    ///
+    /// Each is the offset of the next record to read, and can have a text beside it.
+    ///
+    /// ```
+    /// # use annals::{Broker, CommittedOffset, Record, TopicOptions};
+    /// # use std::time::Duration;
+    /// # let broker = Broker::options().open_in_memory()?;
+    /// # let orders = broker.create_topic("orders", TopicOptions::new())?;
+    /// # orders.partition(0)?.append([Record::new("a"), Record::new("b")]).wait()?;
+    /// let mut billing = broker.consumer().group("billing").subscribe(["orders"]).build()?;
+    /// billing.poll(Duration::from_secs(5))?;
+    /// billing.commit_offsets([(("orders", 0), 1)]).wait()?;
+    /// billing.commit_offsets([(("orders", 0), CommittedOffset::new(2).metadata("by anna"))]).wait()?;
+    /// assert_eq!(billing.committed(("orders", 0))?.map(|committed| committed.offset), Some(2));
+    /// # Ok::<(), annals::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// As [`commit`](Self::commit). `TooLarge` if a text has more than 4,096 bytes.
+    pub fn commit_offsets<P: Into<TopicPartition>, O: Into<CommittedOffset>>(
+        &self,
+        offsets: impl IntoIterator<Item = (P, O)>,
+    ) -> Receipt<()> {
+        let offsets = offsets
+            .into_iter()
+            .map(|(partition, offset)| (partition.into(), offset.into()));
+        self.begin_commit(CommitKind::Explicit, offsets.collect())
+            .and_then(Accepted::into_receipt)
+            .unwrap_or_else(|error| RefusedCommit::receipt(error, self.options.broker.monitor()))
+    }
+
+    /// Submits a commit, or fails if the consumer may not make it.
+    fn begin_commit(
+        &self,
+        kind: CommitKind,
+        offsets: Vec<(TopicPartition, CommittedOffset)>,
+    ) -> Result<Accepted> {
+        self.options.broker.check()?;
+        let group = self.group()?;
+        let mut entries = Vec::with_capacity(offsets.len());
+        let mut records = BTreeMap::new();
+        for (partition, offset) in offsets {
+            let assigned = &self.partitions[self.find(&partition)?];
+            let (committed, before) = self.prepare_commit(assigned, offset)?;
+            records.insert(partition.clone(), before);
+            entries.push(CommitEntry {
+                partition,
+                ownership: assigned.owner,
+                committed,
+            });
+        }
+        if entries.is_empty() {
+            return Ok(Accepted::Applied(Ok(Receipt::done(Ok(())))));
+        }
+        // Otherwise the offsets would count in this process, and could never be stored.
+        self.options.broker.check_writable()?;
+        if let Some(member) = self.member.as_ref().filter(|_| kind != CommitKind::Start) {
+            let owned = entries.iter();
+            let owned = owned.filter_map(|entry| Some((&entry.partition, entry.ownership?)));
+            member.ensure_not_lost_while_late(owned)?;
+        }
+        let commit = Commit {
+            group: group.name.clone(),
+            member: self.member.as_ref().map(|member| member.id()),
+            kind,
+            entries: entries.clone(),
+        };
+        // Threads may share the consumer. The lock keeps `last` in the order of the commits.
+        let mut last = self.commits.last.lock();
+        let accepted = group.commit(commit, records)?;
+        if let Accepted::InFlight(pending) = &accepted {
+            for entry in entries {
+                last.insert(entry.partition, (entry.committed, pending.clone()));
+            }
+        }
+        Ok(accepted)
+    }
+
+    /// Checks a new offset. Returns what has to be stored, and the records before the offset.
+    fn prepare_commit(
+        &self,
+        assigned: &Assigned,
+        offset: CommittedOffset,
+    ) -> Result<(Committed, LogRecords)> {
+        let partition = &assigned.partition;
+        let (Some(log), Some(reader)) = (&assigned.log, &assigned.reader) else {
+            bail!(
+                Unavailable,
+                "{partition} is not open yet, and nothing of it can be committed"
+            );
+        };
+        if assigned.owner.is_none() && assigned.is_gone() {
+            return Err(deleted(partition));
+        }
+        let mut end = log.known_offsets().end;
+        if offset.offset > end && log.is_replicated() {
+            // This broker may know less of the log than the group has read on another one.
+            end = match assigned.position {
+                position if position >= offset.offset => position,
+                _ => log.log_end_offset(),
+            };
+        }
+        if offset.offset > end {
+            bail!(
+                OutOfRange,
+                "offset {} cannot be committed: {partition} ends at {end}",
+                offset.offset
+            );
+        }
+        if let Some(cut) = assigned.truncated_at.filter(|cut| *cut < offset.offset) {
+            // A new commit would hide the truncation from the next consumer.
+            return Err(truncated_since_commit(cut, assigned.position).at(partition));
+        }
+        let records = Appended {
+            offset: 0,
+            next_offset: offset.offset,
+            truncations: reader.truncations(),
+        };
+        let committed = Committed {
+            topic_id: assigned.topic_id,
+            revision: reader.revision_at(offset.offset),
+            offset,
+        };
+        Ok((committed, (log.clone(), records)))
+    }
+
+    /// Commits the positions of some partitions.
+    fn commit_where(
+        &mut self,
+        kind: CommitKind,
+        is_wanted: impl Fn(&Assigned) -> bool,
+    ) -> Result<Accepted> {
+        // If a log was truncated or deleted, the next poll says so. The others are still committed.
+        let is_wanted = |assigned: &Assigned| is_wanted(assigned) && assigned.can_commit();
+        // Other threads may finish records meanwhile, so each offset is read only once.
+        let wanted: Vec<_> = (0..self.partitions.len())
+            .filter(|index| is_wanted(&self.partitions[*index]))
+            .map(|index| (index, self.partitions[index].finished_end()))
+            .collect();
+        if wanted.is_empty() {
+            self.options.broker.check()?;
+            return Ok(Accepted::Applied(Ok(Receipt::done(Ok(())))));
+        }
+        let offsets = wanted
+            .iter()
+            .map(|&(index, offset)| (self.partitions[index].partition.clone(), offset.into()));
+        let accepted = self.begin_commit(kind, offsets.collect())?;
+        // If the commit cannot be stored now, it still counts, and the next commit stores it.
+        for (index, offset) in wanted {
+            let assigned = &mut self.partitions[index];
+            assigned.committed = Some(offset);
+            assigned.must_commit = false;
+        }
+        Ok(accepted)
+    }
+
+    /// Commits what polls have returned, if the program has asked for that. Also returns the error
+    /// of an earlier automatic commit.
+    pub(super) fn commit_automatically(&mut self) -> Result<()> {
+        let Some(interval) = self.options.auto_commit_every else {
+            return Ok(());
+        };
+        let group = self.group()?.clone();
+        self.next_auto_commit = self.options.broker.clock().now().saturating_add(interval);
+        self.collect_outcomes();
+        let lacks_start = |it: &Assigned| it.log.is_some() && it.committed.is_none();
+        if self.partitions.iter().any(lacks_start) {
+            self.commit_start();
+        }
+        if self.member.is_none() {
+            // Without members, the offsets can expire or be deleted while the consumer waits. But
+            // while a commit is in flight, they may just not be there yet.
+            let is_settled = self.commits.own.is_empty();
+            for assigned in self.partitions.iter_mut().filter(|it| it.log.is_some()) {
+                assigned.must_commit |= is_settled
+                    && (assigned.position > 0 || self.options.start_at != StartAt::Earliest)
+                    && group
+                        .committed(&assigned.partition, assigned.topic_id)
+                        .is_none();
+            }
+            group.renew();
+        }
+        let earlier = self.commits.failure.take().map_or(Ok(()), Err);
+        match self.commit_where(CommitKind::Automatic, Assigned::is_behind)? {
+            // The commit is in the page cache by now, if its records are durable.
+            Accepted::Applied(stored) => drop(stored?),
+            Accepted::InFlight(pending) => self.commits.own.push_back(pending),
+        }
+        earlier
+    }
+
+    /// Commits where the group begins, in the partitions for which it has no usable offset.
+    ///
+    /// If the group begins at the end of a log, a later member must not begin at a later end, not
+    /// even after a crash. So a broker that works alone waits until this commit is durable.
+    pub(super) fn commit_start(&mut self) {
+        let Some(group) = self.group.clone() else {
+            return;
+        };
+        for assigned in &mut self.partitions {
+            // After a reset, the offset that the group has committed may still be good.
+            assigned.committed = assigned.committed.or_else(|| assigned.good_commit(&group));
+        }
+        // Commit the durable end first. If a failed sync loses the records before the start, the
+        // commit of the start is lost with them, and the group resumes from the durable end.
+        let durable_starts = self.partitions.iter().filter_map(|assigned| {
+            let (partition, offset) = assigned.durable_start()?;
+            Some((partition, offset.into()))
+        });
+        let durable = self.begin_commit(CommitKind::Start, durable_starts.collect());
+        let _ = self.secure_start(durable);
+        let start = self.commit_where(CommitKind::Start, |it| it.committed.is_none());
+        let stored = self.secure_start(start);
+        if self.options.broker.is_read_only() {
+            return;
+        }
+        if let Err(error) = &stored {
+            let monitor = self.options.broker.monitor();
+            monitor.failed_once(Activity::Commit, error);
+        }
+        // An earlier member may have failed to store its start, too.
+        self.commits.is_start_unstored |= stored.is_err() || group.has_unstored_commit();
+    }
+
+    /// Waits until the commit of a start is durable, or lets its outcome wake the consumer.
+    fn secure_start(&mut self, commit: Result<Accepted>) -> Result<()> {
+        match commit? {
+            Accepted::Applied(stored) => stored?.wait(),
+            Accepted::InFlight(pending) => {
+                pending.watch(&self.sleeper.clone().into());
+                self.commits.own.push_back(pending);
+                Ok(())
+            }
+        }
+    }
+
+    /// Acts on the outcomes of earlier commits. Each poll does this.
+    #[inline]
+    pub(super) fn follow_commits(&mut self) {
+        let commits = &mut self.commits;
+        if commits.is_start_unstored
+            || commits.is_start_lost
+            || !commits.own.is_empty()
+            || commits.last.get_mut().len() > self.partitions.len()
+        {
+            self.settle_commits();
+        }
+    }
+
+    #[cold]
+    fn settle_commits(&mut self) {
+        let Some(group) = self.group.clone() else {
+            return;
+        };
+        if self.commits.is_start_unstored {
+            self.commits.is_start_unstored = group.flush().is_err();
+        }
+        if self.commits.last.get_mut().len() > self.partitions.len() {
+            self.forget_lost_commits();
+        }
+        self.collect_outcomes();
+        self.commit_start_again(&group);
+    }
+
+    /// Removes the consumer's own commits that are done, and notes what their failures call for.
+    fn collect_outcomes(&mut self) {
+        let commits = &mut self.commits;
+        while let Some(oldest) = commits.own.front()
+            && let Some(result) = oldest.peek()
+        {
+            if let Err(error) = result {
+                if !oldest.is_start {
+                    commits.failure = oldest.wait().err();
+                }
+                // A start that was refused would be refused again. Then the next automatic commit
+                // gets the same error, and reports it.
+                if oldest.is_start && error.kind() != ErrorKind::Conflict {
+                    commits.is_start_lost = true;
+                } else {
+                    for assigned in &mut self.partitions {
+                        assigned.must_commit = true;
+                    }
+                }
+            }
+            commits.own.pop_front();
+        }
+    }
+
+    /// Commits the start of the group again, if the cluster has not taken it.
+    fn commit_start_again(&mut self, group: &Group) {
+        if !self.commits.is_start_lost {
+            return;
+        }
+        // The start must not overwrite a commit that is still in flight.
+        let waker = Waker::from(self.sleeper.clone());
+        let mut last = self.commits.last.get_mut().values();
+        if last.any(|(_, pending)| pending.watch(&waker).is_none()) {
+            return;
+        }
+        self.commits.is_start_lost = false;
+        // This commit must not hide from `close` that a later one has failed.
+        let mut earlier = std::mem::take(self.commits.last.get_mut());
+        let starts = self.partitions.iter();
+        let starts = starts.filter_map(|assigned| assigned.lacking_start(group));
+        let commit = self.begin_commit(CommitKind::Start, starts.collect());
+        self.commits.last.get_mut().append(&mut earlier);
+        self.commits.is_start_lost = self.secure_start(commit).is_err();
+    }
+
+    /// Forgets the commits for lost partitions, unless they are in flight. If such a commit has
+    /// failed, the consumer could not repeat it anyway.
+    pub(super) fn forget_lost_commits(&self) {
+        let mut last = self.commits.last.lock();
+        last.retain(|partition, (_, pending)| match pending.peek() {
+            None => true,
+            Some(Err(error))
+                if [ErrorKind::Fenced, ErrorKind::NotFound].contains(&error.kind()) =>
+            {
+                false
+            }
+            Some(_) => self.find(partition).is_ok(),
+        });
+    }
+
+    /// Blocks until all commits are done and durable. Fails if the last one of a partition is not.
+    pub(super) fn wait_for_commits(&mut self) -> Result<()> {
+        let Some(group) = &self.group else {
+            return Ok(());
+        };
+        // If one of these fails and matters, it is also in `last`.
+        for pending in self.commits.own.drain(..) {
+            let _ = pending.wait();
+        }
+        let mut result = Ok(());
+        for (partition, (committed, pending)) in std::mem::take(self.commits.last.get_mut()) {
+            let outcome = pending.wait();
+            // A commit that has failed may have arrived after all, or may have been repeated.
+            if group.last_commit(&partition, committed.topic_id) != Some(committed) {
+                result = result.and(outcome);
+            }
+        }
+        if self.options.broker.is_read_only() {
+            return result;
+        }
+        result.and(group.flush())
+    }
+}
+
+impl Assigned {
+    /// Where this consumer has begun, if the group has no offset in the log. Any other offset is
+    /// from the program, and has to stay.
+    fn lacking_start(&self, group: &Group) -> Option<(TopicPartition, CommittedOffset)> {
+        let (log_start, start) = (self.log.as_ref()?.known_offsets().start, self.committed?);
+        group
+            .committed(&self.partition, self.topic_id)
+            .is_none_or(|known| known.offset < log_start.min(start))
+            .then(|| (self.partition.clone(), start.into()))
+    }
+}

@@ -1,0 +1,444 @@
+//! The rules of consumer groups: who is a member, who owns a partition, and who may commit.
+//!
+//! The [`Coordinator`] is plain data, which changes only by [`Command`]s and by changes of topics.
+//! It has no lock, no clock and no files. A broker that works alone applies each command at once.
+//! In a cluster the catalog orders the commands, and each broker applies all of them.
+//!
+//! So the result of a command must depend only on the state and the command:
+//!
+//! - Assignors run outside. They may be closures, which only some brokers have, and they may
+//!   improve from one version to the next. Their result arrives as a command.
+//! - Timers run outside, and submit commands. A member times its own polls. [`SessionTimers`] time
+//!   the static members that are away.
+//!
+//! Only changes are commands. A poll that finds nothing new does not reach the coordinator.
+
+mod command;
+mod members;
+mod offsets;
+
+pub(crate) use command::{
+    Action, Command, Commit, CommitEntry, CommitKind, Host, MemberId, Ownership, Profile,
+    Subscription, Takeover, Targets,
+};
+pub(crate) use members::{Members, Presence, replaced};
+pub use offsets::CommittedOffset;
+pub(crate) use offsets::{Committed, GroupOffsets, Millis, Offsets, to_millis};
+
+use crate::record::TopicPartition;
+use crate::{Error, ErrorKind, Result};
+use members::unknown_member;
+use offsets::METADATA_LEN_MAX;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The most groups that can have members at the same time.
+const GROUPS_MAX: usize = 100_000;
+/// The longest name of a group, in bytes. It is the longest string of Kafka's protocol.
+const GROUP_NAME_LEN_MAX: usize = 32_767;
+
+/// What a group has to know of a topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TopicFacts {
+    /// Another topic of the same name has another id.
+    pub(crate) id: u128,
+    pub(crate) partition_count: u32,
+}
+
+/// Looks up a topic by its name. `None` means that it does not exist.
+pub(crate) type FactsOf<'a> = &'a dyn Fn(&str) -> Option<TopicFacts>;
+
+/// The members and the committed offsets of all groups.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Coordinator {
+    /// Only the groups that have members.
+    members: BTreeMap<Arc<str>, Members>,
+    /// The highest epoch of a group that has lost all its members. A group that gets its first
+    /// member starts here, so that no epoch of a group comes twice.
+    epoch_floor: u64,
+    offsets: Offsets,
+    /// What has happened since [`Coordinator::take_events`], each with the name of its group.
+    #[serde(skip)]
+    events: Vec<(Arc<str>, Event)>,
+}
+
+/// A change in a group that somebody outside of the coordinator has to act on.
+///
+/// A broker that installs a snapshot gets no events. So they only say where to look.
+#[derive(Clone, Debug)]
+pub(crate) enum Event {
+    /// The member has to look at its partitions.
+    News(MemberId),
+    /// Another member has joined with the instance id of this one.
+    Replaced(MemberId),
+    /// A member has to run the assignor.
+    AssignmentDue,
+    /// The group has a new assignment.
+    Assigned {
+        epoch: u64,
+        members: usize,
+        partitions: usize,
+    },
+    /// A static member has left, so its session timer starts.
+    Away,
+    /// A static member has not returned in time.
+    SessionExpired {
+        member: MemberId,
+        session_timeout: Duration,
+    },
+    /// An offset was committed or removed. It may be the same as `before`.
+    Offset {
+        partition: TopicPartition,
+        before: Option<Committed>,
+    },
+    /// The group has offsets, and has got its first member or has none any more.
+    IdleChanged,
+    /// The group has no members, and was used again.
+    Renewed,
+    /// The offsets of the group are gone, or so is the note that they have expired.
+    Forgotten,
+    /// The offsets of the group have expired.
+    Expired,
+}
+
+impl Event {
+    /// Sends a `tracing` event, if an operator wants to know of this one. No lock may be held.
+    pub(crate) fn report(&self, group: &str) {
+        match self {
+            Self::Assigned {
+                epoch,
+                members,
+                partitions,
+            } => tracing::info!(
+                group,
+                generation = epoch,
+                members,
+                partitions,
+                "the group rebalances"
+            ),
+            Self::SessionExpired {
+                member,
+                session_timeout,
+            } => tracing::warn!(
+                group,
+                member = &**member,
+                ?session_timeout,
+                "a static member has not returned in time, and is expelled"
+            ),
+            // The program has asked for expiry. Only a consumer that comes back gets a warning.
+            Self::Expired => tracing::info!(group, "the offsets of a group have expired"),
+            _ => {}
+        }
+    }
+}
+
+impl Coordinator {
+    /// Applies a command at the time `now`. A command that fails changes nothing.
+    ///
+    /// # Errors
+    /// - `Fenced`: the member is not in the group, or has lost a partition that it commits.
+    /// - `Conflict`: the group must not have members, or they have no assignor in common.
+    /// - `NotFound`: a topic was deleted, or there is no group to delete.
+    /// - `InvalidInput`, `TooLarge`: the command is malformed, or exceeds a limit.
+    pub(crate) fn apply(
+        &mut self,
+        command: &Command,
+        facts_of: FactsOf<'_>,
+        now: Millis,
+    ) -> Result<()> {
+        match command {
+            Command::Member {
+                group,
+                member,
+                action,
+            } => {
+                ensure_group_name(group)?;
+                if matches!(action, Action::Join { .. })
+                    && self.members.len() >= GROUPS_MAX
+                    && !self.members.contains_key(group)
+                {
+                    bail!(
+                        TooLarge,
+                        "{GROUPS_MAX} groups have members, which is the limit"
+                    );
+                }
+                self.change_members(group, now, |it| it.apply(member, action, facts_of))
+            }
+            Command::Assign {
+                group,
+                epoch,
+                targets,
+            } => self.change_members(group, now, |it| it.assign(*epoch, targets)),
+            Command::Commit(commit) => self.commit(commit, facts_of, now),
+            Command::DeleteGroup { group } => {
+                self.ensure_no_members(group)?;
+                if !self.offsets.remove_group(group, &mut self.events) {
+                    bail!(NotFound, "there is no group {group}");
+                }
+                Ok(())
+            }
+            Command::Disconnect(last) => {
+                self.disconnect(&|it| it.node == last.node && it <= *last, now);
+                Ok(())
+            }
+        }
+    }
+
+    fn commit(&mut self, commit: &Commit, facts_of: FactsOf<'_>, now: Millis) -> Result<()> {
+        let group = &commit.group;
+        ensure_group_name(group)?;
+        if commit.member.is_none() {
+            self.ensure_no_members(group)?;
+        }
+        let mut accepted = Vec::with_capacity(commit.entries.len());
+        for entry in &commit.entries {
+            let len = entry.committed.offset.metadata.len();
+            if len > METADATA_LEN_MAX {
+                bail!(
+                    TooLarge,
+                    "a commit with a text of {len} bytes: the limit is {METADATA_LEN_MAX}"
+                );
+            }
+            match (self.check_entry(commit, entry, facts_of), commit.kind) {
+                (Ok(()), _) => accepted.push(entry.clone()),
+                (Err(_), CommitKind::Start) => {}
+                (Err(error), CommitKind::Automatic) if error.kind() == ErrorKind::NotFound => {}
+                (Err(error), _) => return Err(error),
+            }
+        }
+        for entry in accepted {
+            self.offsets
+                .insert(group, entry.partition, entry.committed, &mut self.events);
+        }
+        self.renew(group, now);
+        Ok(())
+    }
+
+    /// Fails unless the sender of a commit may set the offset of one partition.
+    fn check_entry(
+        &self,
+        commit: &Commit,
+        entry: &CommitEntry,
+        facts_of: FactsOf<'_>,
+    ) -> Result<()> {
+        let (group, partition) = (&commit.group, &entry.partition);
+        if let Some(member) = &commit.member {
+            let Some(ownership) = entry.ownership else {
+                bail!(Fenced, "{member} has never owned {partition}");
+            };
+            let owned = self.ensure_owner(group, member, partition, ownership);
+            let is_first_offset = || {
+                commit.kind == CommitKind::Start
+                    && self.offsets.get(group, partition).is_none()
+                    && !self
+                        .members(group)
+                        .is_some_and(|it| it.has_owner(partition))
+            };
+            // An ownership ends with its topic, so the topic of an owner exists.
+            if owned.is_ok() || !is_first_offset() {
+                return owned;
+            }
+        }
+        match facts_of(&partition.topic) {
+            Some(topic) if topic.id == entry.committed.topic_id => Ok(()),
+            _ => Err(deleted(partition)),
+        }
+    }
+
+    /// Fails unless a member has owned a partition without a break since it got `ownership`.
+    ///
+    /// # Errors
+    /// `NotFound` if the topic was deleted, and otherwise `Fenced`.
+    pub(crate) fn ensure_owner(
+        &self,
+        group: &str,
+        member: &str,
+        partition: &TopicPartition,
+        ownership: Ownership,
+    ) -> Result<()> {
+        let members = self.members(group).ok_or_else(|| unknown_member(member))?;
+        members.ensure_owner(member, partition, ownership)
+    }
+
+    fn ensure_no_members(&self, group: &str) -> Result<()> {
+        if self.members.contains_key(group) {
+            bail!(
+                Conflict,
+                "group {group} has members: only they can change its offsets"
+            );
+        }
+        Ok(())
+    }
+
+    /// Changes the members of a group. While it has none, the time until its expiry runs.
+    fn change_members<T>(
+        &mut self,
+        group: &Arc<str>,
+        now: Millis,
+        change: impl FnOnce(&mut Members) -> T,
+    ) -> T {
+        let entry = self.members.entry(group.clone());
+        let members = entry.or_insert_with(|| Members::new(self.epoch_floor));
+        let was_empty = members.is_empty();
+        let result = change(members);
+        let events = members.events.drain(..);
+        self.events.extend(events.map(|it| (group.clone(), it)));
+        let is_empty = members.is_empty();
+        if is_empty {
+            self.epoch_floor = self.epoch_floor.max(members.epoch());
+            self.members.remove(group);
+        }
+        if is_empty != was_empty {
+            self.offsets
+                .set_idle_since(group, is_empty.then_some(now), &mut self.events);
+        }
+        result
+    }
+
+    fn change_all_members(&mut self, now: Millis, change: impl Fn(&mut Members)) {
+        let groups: Vec<_> = self.members.keys().cloned().collect();
+        for group in groups {
+            self.change_members(&group, now, &change);
+        }
+    }
+
+    /// Lets the members leave whose processes are gone.
+    pub(crate) fn disconnect(&mut self, is_gone: &dyn Fn(Host) -> bool, now: Millis) {
+        self.change_all_members(now, |members| members.disconnect(is_gone));
+    }
+
+    /// Notes that topics were created, altered or deleted.
+    pub(crate) fn update_topics(&mut self, facts_of: FactsOf<'_>, now: Millis) {
+        self.change_all_members(now, |members| {
+            members.update_topics(facts_of);
+            members.notify_rules();
+        });
+    }
+
+    /// Lets the groups that have read a topic begin at the first record of its new partitions.
+    pub(crate) fn add_partitions(&mut self, topic: &Arc<str>, topic_id: u128, added: Range<u32>) {
+        self.offsets
+            .add_partitions(topic, topic_id, added, &mut self.events);
+    }
+
+    /// Removes the offsets of a deleted topic.
+    pub(crate) fn forget_topic(&mut self, topic: &str, topic_id: u128) {
+        self.offsets.remove_topic(topic, topic_id, &mut self.events);
+    }
+
+    /// Notes that a group is in use, so that the time until its expiry starts again.
+    pub(crate) fn renew(&mut self, group: &Arc<str>, now: Millis) {
+        if !self.members.contains_key(group) {
+            self.offsets
+                .set_idle_since(group, Some(now), &mut self.events);
+        }
+    }
+
+    /// Removes the offsets of the groups that have had no members and no commits for `retention`.
+    pub(crate) fn expire(&mut self, now: Millis, retention: Duration) {
+        let limit = now.saturating_sub(to_millis(retention));
+        self.offsets.expire(limit, &mut self.events);
+    }
+
+    /// Adds offsets that were read from the disk.
+    pub(crate) fn add_offsets(&mut self, offsets: Offsets) {
+        self.offsets.groups.extend(offsets.groups);
+        self.offsets.expired = offsets.expired;
+    }
+
+    /// Replaces all offsets, for example by those that another process has stored.
+    pub(crate) fn replace_offsets(&mut self, offsets: Offsets) {
+        self.offsets = offsets;
+    }
+
+    /// Returns the events since the last call, each with the name of its group.
+    pub(crate) fn take_events(&mut self) -> Vec<(Arc<str>, Event)> {
+        std::mem::take(&mut self.events)
+    }
+
+    pub(crate) fn offsets(&self) -> &Offsets {
+        &self.offsets
+    }
+
+    /// The members of a group, if it has any.
+    pub(crate) fn members(&self, group: &str) -> Option<&Members> {
+        self.members.get(group)
+    }
+
+    /// The names of the groups that have members or offsets.
+    pub(crate) fn group_names(&self) -> BTreeSet<&Arc<str>> {
+        let with_offsets = self.offsets.groups.keys();
+        with_offsets.chain(self.members.keys()).collect()
+    }
+
+    /// The processes in which members run.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn hosts(&self) -> BTreeSet<Host> {
+        let members = self.members.values().flat_map(Members::iter);
+        members
+            .filter(|(_, member)| member.presence != Presence::Away)
+            .map(|(_, member)| member.profile.host)
+            .collect()
+    }
+}
+
+/// Times the static members that are away. In a cluster, only the leader of the catalog does this,
+/// and a new leader starts all timers anew.
+#[derive(Default)]
+pub(crate) struct SessionTimers {
+    /// The end of each session, by group and member.
+    deadlines: BTreeMap<(Arc<str>, MemberId), Duration>,
+}
+
+impl SessionTimers {
+    /// Starts the timers of members that have left since the last call, and drops those of members
+    /// that are gone. Returns the commands that expel the members whose time is over.
+    pub(crate) fn update(&mut self, coordinator: &Coordinator, now: Duration) -> Vec<Command> {
+        let running = std::mem::take(&mut self.deadlines);
+        let mut commands = Vec::new();
+        for (group, members) in &coordinator.members {
+            let away = members.iter().filter(|it| it.1.presence == Presence::Away);
+            for (id, member) in away {
+                let key = (group.clone(), id.clone());
+                let new = now.saturating_add(member.profile.session_timeout);
+                let deadline = running.get(&key).copied().unwrap_or(new);
+                if deadline <= now {
+                    commands.push(Command::Member {
+                        group: group.clone(),
+                        member: id.clone(),
+                        action: Action::Expel,
+                    });
+                }
+                self.deadlines.insert(key, deadline);
+            }
+        }
+        commands
+    }
+
+    /// When the next session ends after `now`.
+    pub(crate) fn next_deadline(&self, now: Duration) -> Option<Duration> {
+        let deadlines = self.deadlines.values().copied();
+        deadlines.filter(|deadline| *deadline > now).min()
+    }
+}
+
+/// Fails unless a group can have this name. Kafka's clients use any text, and not only what a topic
+/// may be called. Control characters are refused, because names are shown in terminals.
+pub(crate) fn ensure_group_name(name: &str) -> Result<()> {
+    if !(1..=GROUP_NAME_LEN_MAX).contains(&name.len()) || name.contains(char::is_control) {
+        bail!(
+            InvalidInput,
+            "{name:?} is no name for a group: it needs 1 to {GROUP_NAME_LEN_MAX} bytes, and no \
+             control characters"
+        );
+    }
+    Ok(())
+}
+
+/// The error for a commit to a topic that was deleted.
+pub(crate) fn deleted(partition: &TopicPartition) -> Error {
+    error!(NotFound, "{partition} is gone: its topic was deleted")
+}

@@ -1,0 +1,137 @@
+//! Descriptions of groups, for programs and for assignors.
+
+use crate::coordinator::{CommittedOffset, MemberId, Members};
+use crate::record::TopicPartition;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The state of a group. The names are Kafka's.
+///
+#[doc = example!(orders)]
+/// let mut member = broker.consumer().group("billing").subscribe(["orders"]).build()?;
+/// member.poll(Duration::ZERO)?;
+/// assert_eq!(broker.describe_group("billing")?.state, GroupState::Stable);
+/// member.commit().wait()?;
+/// member.close()?;
+/// assert_eq!(broker.describe_group("billing")?.state, GroupState::Empty);
+#[doc = example!(end)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum GroupState {
+    /// The group has no members, only committed offsets.
+    Empty,
+    /// Some members still have to give up partitions, or to take them over.
+    ///
+    /// They do so when they poll.
+    CompletingRebalance,
+    /// Every member has its partitions.
+    Stable,
+    /// The broker is read-only, so it cannot see the members.
+    ///
+    /// Only the process that writes to the directory knows them. The committed offsets are known.
+    Unknown,
+}
+
+/// A group, as [`Broker::describe_group`](crate::Broker::describe_group) returns it.
+///
+#[doc = example!(topic)]
+/// let member = broker.consumer().group("billing").subscribe(["orders"]).build()?;
+/// let group = broker.describe_group("billing")?;
+/// assert_eq!((&*group.name, group.members.len()), ("billing", 1));
+#[doc = example!(end)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupDescription {
+    /// The name of the group.
+    pub name: Arc<str>,
+    /// The state of the group.
+    pub state: GroupState,
+    /// The name of the assignor that the members use. Empty if there are none.
+    pub assignor: Arc<str>,
+    /// The members. Empty if the state is [`GroupState::Unknown`], although there may be some.
+    pub members: Vec<MemberDescription>,
+    /// All partitions that have a member or a committed offset.
+    pub partitions: Vec<GroupPartition>,
+}
+
+/// A member of a group.
+///
+#[doc = example!(topic)]
+/// let member = broker.consumer().group("billing").subscribe(["orders"]).build()?;
+/// assert_eq!(broker.describe_group("billing")?.members[0].partitions, [("orders", 0).into()]);
+#[doc = example!(end)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemberDescription {
+    /// The client id and a suffix that no other member of the group gets.
+    pub member_id: String,
+    /// The name of a static member.
+    pub instance_id: Option<Arc<str>>,
+    /// The name that the program has given to this consumer.
+    pub client_id: Arc<str>,
+    /// The topics that the member has subscribed to. Some may not exist.
+    pub topics: BTreeSet<Arc<str>>,
+    /// The partitions that the member has, or gets with its next poll.
+    pub partitions: Vec<TopicPartition>,
+}
+
+/// How far a group has read a partition.
+///
+#[doc = example!(orders)]
+/// broker.reset_group_offsets("billing", [(("orders", 0), 1)])?;
+/// let progress = broker.describe_group("billing")?.partitions.remove(0);
+/// assert_eq!((progress.committed, progress.log_end_offset), (Some(1.into()), Some(3)));
+#[doc = example!(end)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupPartition {
+    /// The partition.
+    pub partition: TopicPartition,
+    /// The offset that the group has committed.
+    ///
+    /// `None` if there is none, or if the settings of the topic cannot be read.
+    pub committed: Option<CommittedOffset>,
+    /// The offset that the next record of the partition gets.
+    ///
+    /// `None` if the partition cannot be opened.
+    pub log_end_offset: Option<u64>,
+    /// The id of the member that has the partition.
+    pub member_id: Option<String>,
+}
+
+impl GroupPartition {
+    /// The number of offsets between the committed offset and the partition's end.
+    ///
+    /// `None` if the group has committed nothing, or if the end is not known. If records were
+    /// removed, fewer are left than this.
+    ///
+    #[doc = example!(orders)]
+    /// broker.reset_group_offsets("billing", [(("orders", 0), 1)])?;
+    /// assert_eq!(broker.describe_group("billing")?.partitions[0].lag(), Some(2));
+    #[doc = example!(end)]
+    pub fn lag(&self) -> Option<u64> {
+        Some(
+            self.log_end_offset?
+                .saturating_sub(self.committed.as_ref()?.offset),
+        )
+    }
+}
+
+/// Describes the members of a group, in the order in which assignors get them.
+pub(super) fn describe_members(members: &Members) -> Vec<MemberDescription> {
+    let mut held = BTreeMap::<&MemberId, Vec<_>>::new();
+    for (partition, id) in members.holders() {
+        held.entry(id).or_default().push(partition.clone());
+    }
+    let mut descriptions = Vec::new();
+    for (id, member) in members.in_order() {
+        descriptions.push(MemberDescription {
+            member_id: id.to_string(),
+            instance_id: member.profile.instance_id.clone(),
+            client_id: member.profile.client_id.clone(),
+            topics: member.profile.subscription.topics.clone(),
+            partitions: held.remove(id).unwrap_or_default(),
+        });
+    }
+    descriptions
+}
