@@ -4,7 +4,7 @@
 //! them, also on Windows and macOS. A topic that exists is opened wherever that is possible.
 
 use crate::disk::Directory;
-use crate::error::unless;
+use crate::error::{Reason, unless};
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -15,10 +15,9 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
     let is_good = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if !(1..=249).contains(&name.len()) || !name.bytes().all(is_good) || name == "." || name == ".."
     {
-        bail!(
-            InvalidInput,
+        return Err(invalid_name(format!(
             "{name:?} is no name: it has to consist of 1 to 249 letters, digits, '.', '_' and '-'"
-        );
+        )));
     }
     Ok(())
 }
@@ -34,20 +33,22 @@ pub(crate) fn ensure_portable(name: &str) -> Result<()> {
         _ if name.ends_with('.') => "no name may end with a dot".to_owned(),
         _ => return Ok(()),
     };
-    bail!(
-        InvalidInput,
+    Err(invalid_name(format!(
         "{name:?} cannot be the name of a topic, because it has to work on all systems, and on \
          Windows {reason}"
-    )
+    )))
+}
+
+fn invalid_name(message: String) -> Error {
+    Error::new(ErrorKind::InvalidInput, message).because(Reason::InvalidName)
 }
 
 /// The error for a new topic whose name differs from `other` only in the case of its letters.
 pub(crate) fn differs_only_in_case(name: &str, other: &str) -> Error {
-    error!(
-        InvalidInput,
+    invalid_name(format!(
         "topic {name} cannot be created beside {other}, because Windows and macOS ignore the case \
          of letters in the names of directories"
-    )
+    ))
 }
 
 /// Checks the names of new topics, without listing all topics each time.
