@@ -1040,6 +1040,28 @@ impl Broker {
         self.backend().leaders()
     }
 
+    /// As [`Backend::advertise`].
+    #[cfg(feature = "kafka")]
+    pub(crate) fn advertise(&self, address: Option<String>) -> Receipt<()> {
+        self.backend().advertise(address)
+    }
+
+    /// The path of the broker's directory.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn path(&self) -> &Path {
+        self.inner.directory.path()
+    }
+
+    /// Fails if `create_topic` would refuse this name.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn check_new_topic(&self, name: &str) -> Result<()> {
+        refuse_internal(name)?;
+        if unless(ErrorKind::NotFound, self.topic(name))?.is_some() {
+            bail!(AlreadyExists, "there is a topic {name}");
+        }
+        Ok(())
+    }
+
     /// Locks what is known of the topics.
     fn lock_topics(&self) -> Result<MutexGuard<'_, Topics>> {
         // First, because in a forked child nobody would release the lock.

@@ -85,6 +85,7 @@
 //! - [`streams`]: process records with a state for each key, and send each result exactly once.
 //! - [`Compression`] (the feature `compression`, or `gzip`, `snappy`, `lz4` and `zstd` alone):
 //!   Kafka's codecs for batches.
+//! - `kafka` (a feature): a server, so that Kafka's clients can use a broker.
 //! - `cluster` (a feature): brokers that replicate records, so that one of them can fail.
 //! - [`disk`] and [`Clock`]: the disk and the time, which a test can replace. `open_in_memory`
 //!   needs the feature `sim`.
@@ -158,6 +159,8 @@ mod group;
 mod health;
 #[cfg(feature = "http")]
 pub mod http;
+#[cfg(feature = "kafka")]
+pub mod kafka;
 mod log;
 mod partition;
 mod producer;
@@ -223,4 +226,7 @@ mod pages {
     #[cfg(feature = "cluster")]
     #[doc = include_str!("../docs/cluster.md")]
     struct Cluster;
+    #[cfg(feature = "kafka")]
+    #[doc = include_str!("../docs/kafka.md")]
+    struct Kafka;
 }

@@ -131,6 +131,11 @@ pub(crate) enum Command {
     AgeGroups { millis: u64, retention: u64 },
     /// Forgets the partitions of a topic that was deleted.
     ForgetTopic { topic_id: u128 },
+    /// Sets or removes the address at which Kafka's clients reach a broker.
+    Advertise {
+        broker: u32,
+        address: Option<String>,
+    },
     /// Sets the brokers that should have replicas of a shard, if the present ones are still `seen`.
     Place {
         shard: u32,

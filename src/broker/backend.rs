@@ -39,6 +39,12 @@ pub(crate) trait Backend: PartitionSource {
     /// The leaders as they were a moment ago. This does not wait for the network.
     fn leaders(&self) -> Result<Leaders>;
 
+    /// Tells all brokers where Kafka's clients reach this one. `None`: they do not any more.
+    #[cfg(feature = "kafka")]
+    fn advertise(&self, _address: Option<String>) -> crate::Receipt<()> {
+        crate::Receipt::done(Ok(()))
+    }
+
     /// Waits briefly for the changes that were sent, and disconnects.
     ///
     /// # Errors
@@ -61,6 +67,9 @@ pub(crate) struct Leaders {
     pub(crate) this_broker: u32,
     /// The numbers of all brokers, in sorted order.
     pub(crate) brokers: Vec<u32>,
+    /// By number: the `host:port` of each broker that serves Kafka's clients. Empty if the broker
+    /// works alone.
+    pub(crate) client_addresses: BTreeMap<u32, String>,
     /// The broker that leads the catalog, if one is known.
     pub(crate) controller: Option<u32>,
     /// By the number of the shard.
@@ -79,8 +88,8 @@ pub(crate) struct Leadership {
 }
 
 impl Leaders {
-    /// The number of a broker that works alone.
-    const ALONE: u32 = 1;
+    /// The number of a broker that works alone. Tests of Kafka's clients expect it to be 0.
+    const ALONE: u32 = 0;
 
     #[allow(dead_code, reason = "only servers use it")]
     pub(crate) fn of(&self, topic_id: u128, partition: u32) -> Leadership {

@@ -126,6 +126,15 @@ impl Backend for Handle {
         Ok(node(&self.node)?.router.leaders())
     }
 
+    #[cfg(feature = "kafka")]
+    fn advertise(&self, address: Option<String>) -> Receipt<()> {
+        receipt_of(|done| {
+            let node = node(&self.node)?;
+            let broker = node.context.options.member.number;
+            submit(&node, Command::Advertise { broker, address }, done)
+        })
+    }
+
     fn close(&self) -> Result<()> {
         let result = node(&self.node).map_or(Ok(()), |node| wait_until_applied(&node));
         self.leave();

@@ -39,6 +39,8 @@ pub(crate) struct Placement {
     pub(crate) level: u32,
     /// By shard: the numbers of the brokers that should have a replica.
     pub(crate) brokers: BTreeMap<u32, BTreeSet<u32>>,
+    /// By the number of a broker: where Kafka's clients reach it.
+    pub(crate) client_addresses: BTreeMap<u32, String>,
 }
 
 impl Metadata {
@@ -85,6 +87,7 @@ impl Metadata {
             founder: state.catalog.founder,
             level: state.catalog.level,
             brokers: state.catalog.placement.clone(),
+            client_addresses: state.catalog.client_addresses.clone(),
         };
     }
 

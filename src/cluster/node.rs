@@ -155,6 +155,19 @@ impl Node {
             Types::sleep(RETRY_PAUSE).await;
             self.shards.ensure_running()?;
         }
+        // The Kafka server of the previous process is gone. A new one advertises its own address.
+        let (broker, metadata) = (self.context.options.member.number, &self.context.metadata);
+        while metadata.placement().client_addresses.contains_key(&broker) {
+            let address = None;
+            let withdrawn = self
+                .context
+                .submit(crate::replication::Command::Advertise { broker, address });
+            if withdrawn.await.is_ok() {
+                break;
+            }
+            Types::sleep(RETRY_PAUSE).await;
+            self.shards.ensure_running()?;
+        }
         // From here on, this broker knows all topics that the data shards may have records of.
         while !self.replicas.has_all_shards() {
             for number in data_shards() {

@@ -189,6 +189,7 @@ impl Router {
             cluster_id: self.context.rpc.cluster().map(|cluster| cluster.0),
             this_broker: self.context.options.member.number,
             brokers: self.shards.brokers().into_iter().collect(),
+            client_addresses: self.context.metadata.placement().client_addresses,
             controller: self.leadership(CATALOG).0,
             shards: data_shards().map(describe).collect(),
         }

@@ -392,6 +392,7 @@ impl Shard {
             Command::CreateTopic { name, .. } => {
                 check_name(name).is_ok() && **name != *OFFSETS_TOPIC
             }
+            Command::Advertise { .. } => true,
             Command::Place { shard, .. } => data_shards().contains(shard),
             Command::AlterTopic { .. }
             | Command::DeleteTopic { .. }

@@ -11,7 +11,7 @@ use std::str::FromStr;
 
 /// The most bytes that the records of a compressed batch may have. It is the largest
 /// `batch_bytes_max`, so each batch that can be stored can also be compressed.
-pub(super) const RECORDS_LEN_MAX: usize = 64 << 20;
+pub(crate) const RECORDS_LEN_MAX: usize = 64 << 20;
 
 /// The codec with which a producer compresses its batches.
 ///

@@ -28,6 +28,8 @@ pub(crate) use batch::{
 pub(crate) use buf::dead_letter;
 pub use buf::{AsRecord, RecordBuf};
 pub use compression::Compression;
+#[cfg(feature = "kafka")]
+pub(crate) use compression::RECORDS_LEN_MAX;
 pub(crate) use decode::Entry;
 pub(crate) use owned::record_accessors;
 pub use owned::{OwnedRecord, OwnedRecordIter};

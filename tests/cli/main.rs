@@ -13,6 +13,7 @@ mod locks;
 mod owner;
 mod process;
 mod records;
+mod serve;
 mod streams;
 #[path = "../support/mod.rs"]
 mod support;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 /// The modules of the library from top to bottom. Each may use only itself and those below it.
 const MODULES: &[&str] = &[
     "http",
+    "kafka",
     "cluster",
     "backup",
     "streams",

@@ -117,6 +117,10 @@ pub struct Member {
 }
 
 impl Member {
+    pub fn is_given(&self) -> bool {
+        self.broker.is_some()
+    }
+
     /// Opens the broker, if one is to run.
     pub fn open(&self, data: &DataDirectory, out: &mut Output) -> Outcome<Option<Broker>> {
         let name = self.cluster_name.as_deref();

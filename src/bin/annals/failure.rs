@@ -147,6 +147,10 @@ pub const BROKERS: Advice = Advice(
 );
 #[cfg(feature = "cluster")]
 pub const CERTIFICATES: Advice = Advice(1, "see in docs/cluster.md how to make certificates");
+pub const SERVER_SETTINGS: Advice = Advice(
+    2,
+    "see the settings in docs/kafka.md, and the options with `annals serve --help`",
+);
 pub const ADDRESS: Advice = Advice(
     1,
     "stop the program that uses this address, or name another one",

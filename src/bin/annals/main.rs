@@ -38,8 +38,9 @@ const OUTPUT_BYTES: usize = 256 << 10;
 
 /// Work on a commit log in a directory: topics with partitions, as in Kafka, without a server.
 ///
-/// Commands that only read (list, describe, consume without a group, dump, verify, backup, serve)
-/// take no lock. They work while a service is running, and never keep one from starting.
+/// Commands that only read (list, describe, consume without a group, dump, verify, backup, and serve
+/// with only --http) take no lock. They work while a service is running, and never keep one from
+/// starting.
 ///
 /// Exit codes: 0 success, 1 the operation failed, 2 wrong usage, 3 damage was found.
 #[derive(Debug, Parser)]
@@ -92,7 +93,7 @@ enum Command {
     Verify(files::VerifyOptions),
     /// Copy all good records of a damaged topic or partition to a new place.
     Repair(files::RepairOptions),
-    /// Show topics, groups and records in a browser, or run a broker of a cluster.
+    /// Serve Kafka's clients, show records in a browser, or run a broker of a cluster.
     Serve(serve::Options),
     /// Measure how fast this machine appends and reads.
     Bench(bench::Options),

@@ -223,7 +223,7 @@ fn parse_compaction(text: &str) -> Result<Compaction, String> {
 
 impl Settings {
     /// The options, with the settings that were given.
-    fn apply(&self, old: TopicOptions) -> TopicOptions {
+    pub fn apply(&self, old: TopicOptions) -> TopicOptions {
         let retention = self.retention.unwrap_or(old.retention);
         let new = FlatOptions {
             partitions: self.partitions.unwrap_or(old.partitions),

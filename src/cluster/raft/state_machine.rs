@@ -422,7 +422,7 @@ impl StateMachine {
                 metadata.remove(*topic_id);
                 broker.apply_deletion(name, *topic_id)?;
             }
-            Command::Place { .. } => metadata.publish_placement(state),
+            Command::Place { .. } | Command::Advertise { .. } => metadata.publish_placement(state),
             Command::ForgetTopic { .. } | Command::Group { .. } | Command::AgeGroups { .. } => {}
         }
         Ok(())

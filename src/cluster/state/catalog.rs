@@ -24,6 +24,9 @@ pub(crate) struct CatalogState {
     /// By shard: the numbers of the brokers that should have a replica. A shard that is not
     /// initialized yet is missing.
     pub(crate) placement: BTreeMap<u32, BTreeSet<u32>>,
+    /// By the number of a broker: the `host:port` at which Kafka's clients reach it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) client_addresses: BTreeMap<u32, String>,
     /// The node that has founded the cluster.
     pub(crate) founder: u64,
     /// The highest level that all brokers have supported at the same time. See
@@ -229,11 +232,21 @@ impl CatalogState {
         Ok(())
     }
 
-    /// Disconnects the group members on nodes that are not among `members`.
+    /// Forgets the client addresses and disconnects the group members of nodes that are not
+    /// among `members`.
     pub(super) fn forget_removed_nodes(&mut self, members: &Members) {
+        let is_member = |number| members.nodes().any(|(_, broker)| broker.number == number);
+        self.client_addresses.retain(|number, _| is_member(*number));
         self.coordinator
             .lock()
             .disconnect(&|host| members.get_node(&host.node).is_none(), self.now);
+    }
+
+    pub(super) fn advertise(&mut self, broker: u32, address: Option<String>) {
+        match address {
+            Some(address) => self.client_addresses.insert(broker, address),
+            None => self.client_addresses.remove(&broker),
+        };
     }
 
     fn find(&self, name: &str) -> Option<u128> {

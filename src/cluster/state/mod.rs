@@ -150,6 +150,7 @@ impl State {
                 catalog.change_groups(command)?;
             }
             Command::AgeGroups { millis, retention } => catalog.age_groups(*millis, *retention),
+            Command::Advertise { broker, address } => catalog.advertise(*broker, address.clone()),
             Command::Place {
                 shard,
                 seen,

@@ -1,0 +1,381 @@
+//! Fetch, and looking up offsets.
+//!
+//! A client sees a record when it has reached the `read_level` of its topic. That is its high
+//! watermark. There are no fetch sessions: each request names all of its partitions.
+
+use crate::kafka::access::{Operation, Resource};
+use crate::kafka::call::Call;
+use crate::kafka::codes::{self, Answer, code};
+use crate::kafka::leaders::ClusterView;
+use crate::kafka::wire::fetch_request::{FetchPartition, FetchTopic};
+use crate::kafka::wire::fetch_response::{
+    AbortedTransaction, FetchableTopicResponse, PartitionData,
+};
+use crate::kafka::wire::list_offsets_request::ListOffsetsPartition;
+use crate::kafka::wire::list_offsets_response::{
+    ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
+};
+use crate::kafka::wire::offset_for_leader_epoch_request::OffsetForLeaderPartition;
+use crate::kafka::wire::offset_for_leader_epoch_response::{
+    EpochEndOffset, OffsetForLeaderTopicResult,
+};
+use crate::kafka::wire::{
+    Bytes, FetchRequest, FetchResponse, ListOffsetsRequest, ListOffsetsResponse,
+    OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, to_i64,
+};
+use crate::log::{FetchLimits, Fetched, OffsetQuery, Offsets};
+use crate::partition::Partition;
+use crate::receipt::Durability;
+use crate::record::{self, BatchRef, Isolation};
+use crate::topic::Topic;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+/// The most bytes of records in a response, whatever the client allows.
+const FETCH_BYTES_MAX: usize = 16 << 20;
+
+/// A fetch that has some records, but fewer than its `min_bytes`, reads at most this often.
+const READS_MAX: u32 = 16;
+
+/// The longest wait for the sync of records that were acknowledged without one.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The first version of Fetch that names topics by their ids.
+const FETCH_VERSION_WITH_IDS: i16 = 13;
+
+pub(crate) async fn fetch(mut call: Call, request: FetchRequest) -> crate::Result<FetchResponse> {
+    if request.session_id != 0 && request.session_epoch > 0 {
+        return Ok(message!(FetchResponse {
+            error_code: codes::FETCH_SESSION_ID_NOT_FOUND
+        }));
+    }
+    let wait_max = Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0));
+    let wait_max = wait_max.min(call.service().options.idle_max);
+    let deadline = Instant::now() + wait_max;
+    let bytes_min = request.min_bytes.try_into().unwrap_or(0);
+    loop {
+        let read = Read::all(&call, &request).await;
+        if read.bytes >= bytes_min || read.is_urgent || Instant::now() >= deadline {
+            call.count_response_bytes(read.bytes);
+            return Ok(read.response);
+        }
+        let Read {
+            bytes,
+            mut ends,
+            response,
+            ..
+        } = read;
+        drop(response);
+        if bytes > 0 {
+            // Otherwise each small append would cause all of these bytes to be read again.
+            let next_read = deadline.min(Instant::now() + wait_max / READS_MAX);
+            call.wait_until(next_read, |_| None::<()>).await;
+        }
+        call.wait_until(deadline, |waker| ends.poll_growth(waker))
+            .await;
+        call.refresh_cluster()?;
+    }
+}
+
+/// One pass over the partitions of a fetch.
+#[derive(Default)]
+struct Read {
+    response: FetchResponse,
+    /// The size of all batches so far.
+    bytes: usize,
+    /// Waiting would not help: a partition has an error, or more records than fit.
+    is_urgent: bool,
+    ends: Ends,
+}
+
+impl Read {
+    async fn all(call: &Call, request: &FetchRequest) -> Self {
+        let bytes_max = usize::try_from(request.max_bytes).unwrap_or(0);
+        let bytes_max = bytes_max
+            .min(FETCH_BYTES_MAX)
+            .min(call.service().memory.free_bytes());
+        let isolation = isolation(request.isolation_level);
+        let mut read = Self::default();
+        for wanted in &request.topics {
+            let topic = fetched_topic(call, wanted);
+            let mut partitions = Vec::new();
+            for wanted in &wanted.partitions {
+                let data = match &topic {
+                    Ok(topic) => {
+                        read.partition(call, topic, wanted, bytes_max, isolation)
+                            .await
+                    }
+                    Err(refusal) => Err(refusal.clone()),
+                };
+                read.is_urgent |= data.is_err();
+                partitions.push(data.unwrap_or_else(|refusal| {
+                    message!(PartitionData {
+                        partition_index: wanted.partition,
+                        error_code: refusal.code,
+                        high_watermark: -1,
+                        records: Some(Bytes::new()),
+                    })
+                }));
+            }
+            read.response
+                .responses
+                .push(message!(FetchableTopicResponse {
+                    topic: wanted.topic.clone(),
+                    topic_id: wanted.topic_id,
+                    partitions,
+                }));
+        }
+        read
+    }
+
+    async fn partition(
+        &mut self,
+        call: &Call,
+        topic: &Topic,
+        wanted: &FetchPartition,
+        response_bytes_max: usize,
+        isolation: Isolation,
+    ) -> Answer<PartitionData> {
+        let known_epoch = wanted.current_leader_epoch;
+        let (partition, _) = call.cluster().open(topic, wanted.partition, known_epoch)?;
+        let Ok(from) = u64::try_from(wanted.fetch_offset) else {
+            refuse!(OFFSET_OUT_OF_RANGE, "the offset is negative");
+        };
+        let bytes_max = usize::try_from(wanted.partition_max_bytes).unwrap_or(0);
+        let limits = FetchLimits {
+            bytes_max: bytes_max.min(response_bytes_max.saturating_sub(self.bytes)),
+            // Otherwise a batch above the client's limits would stop it for ever.
+            at_least_one: self.bytes == 0,
+            level: topic.options().read_level,
+            isolation,
+        };
+        let Fetched {
+            batches,
+            log_start,
+            log_end,
+            stable_end,
+            aborted,
+        } = call
+            .read(partition.fetch(from, limits), topic, &partition)
+            .await?;
+        let end = visible_end(isolation, log_end, stable_end);
+        self.bytes += batches.len();
+        self.is_urgent |= self.bytes > 0 && next_offset(&batches).unwrap_or(from) < end;
+        let awaited = (partition, end.max(from), limits.level, isolation);
+        self.ends.partitions.push(awaited);
+        let describe = |aborted: record::AbortedTransaction| {
+            message!(AbortedTransaction {
+                producer_id: aborted.producer_id,
+                first_offset: to_i64(aborted.offsets.start),
+            })
+        };
+        Ok(message!(PartitionData {
+            partition_index: wanted.partition,
+            high_watermark: to_i64(log_end),
+            last_stable_offset: to_i64(stable_end),
+            aborted_transactions: Some(aborted.into_iter().map(describe).collect()),
+            log_start_offset: to_i64(log_start),
+            records: Some(Arc::unwrap_or_clone(batches).into()),
+        }))
+    }
+}
+
+fn isolation(level: i8) -> Isolation {
+    match level {
+        0 => Isolation::ReadUncommitted,
+        _ => Isolation::ReadCommitted,
+    }
+}
+
+fn visible_end(isolation: Isolation, log_end: u64, stable_end: u64) -> u64 {
+    if isolation == Isolation::ReadCommitted {
+        stable_end
+    } else {
+        log_end
+    }
+}
+
+fn fetched_topic(call: &Call, wanted: &FetchTopic) -> Answer<Topic> {
+    if call.version < FETCH_VERSION_WITH_IDS {
+        return call.topic(&wanted.topic, Operation::Read);
+    }
+    let topic = call.topic_by_id(wanted.topic_id)?;
+    call.authorize(Operation::Read, Resource::Topic(topic.name()))?;
+    Ok(topic)
+}
+
+/// The offset after the last of some batches.
+fn next_offset(mut batches: &[u8]) -> Option<u64> {
+    let mut last = None;
+    while !batches.is_empty() {
+        let (batch, rest) = batches.split_at_checked(BatchRef::len(batches))?;
+        (last, batches) = (Some(batch), rest);
+    }
+    Some(BatchRef::unverified(last?)?.next_offset())
+}
+
+/// Partitions, each with the offset of the next record that is awaited, and what makes it visible.
+#[derive(Default)]
+struct Ends {
+    partitions: Vec<(Partition, u64, Durability, Isolation)>,
+    /// The waker that the partitions may have in their lists.
+    waker: Option<Waker>,
+}
+
+impl Ends {
+    /// `Some` if a partition has that record, or has failed.
+    fn poll_growth(&mut self, waker: &Waker) -> Option<()> {
+        self.waker.get_or_insert_with(|| waker.clone());
+        let has_grown = |(partition, offset, level, isolation): &(Partition, _, _, _)| {
+            partition
+                .poll_isolated(*offset, *level, *isolation, waker)
+                .unwrap_or(true)
+        };
+        self.partitions.iter().any(has_grown).then_some(())
+    }
+}
+
+/// A quiet partition would otherwise keep a waker for each client that has ever waited there.
+impl Drop for Ends {
+    fn drop(&mut self) {
+        if let Some(waker) = &self.waker {
+            for (partition, ..) in &self.partitions {
+                partition.forget(waker);
+            }
+        }
+    }
+}
+
+/// The values of a timestamp in ListOffsets that stand for no time.
+const LATEST: i64 = -1;
+const EARLIEST: i64 = -2;
+const MAX_TIMESTAMP: i64 = -3;
+const EARLIEST_LOCAL: i64 = -4;
+const LATEST_TIERED: i64 = -5;
+
+pub(crate) async fn list_offsets(call: Call, request: ListOffsetsRequest) -> ListOffsetsResponse {
+    let mut response = ListOffsetsResponse::default();
+    let isolation = isolation(request.isolation_level);
+    for wanted in request.topics {
+        let topic = call.visible_topic(&wanted.name);
+        let mut partitions = Vec::new();
+        for wanted in &wanted.partitions {
+            let found = match &topic {
+                Ok(topic) => list_offset(&call, topic, wanted, isolation).await,
+                Err(refusal) => Err(refusal.clone()),
+            };
+            let error_code = code(&found);
+            let mut partition = found.unwrap_or_default();
+            partition.partition_index = wanted.partition_index;
+            partition.error_code = error_code;
+            partitions.push(partition);
+        }
+        response.topics.push(message!(ListOffsetsTopicResponse {
+            name: wanted.name,
+            partitions
+        }));
+    }
+    response
+}
+
+async fn list_offset(
+    call: &Call,
+    topic: &Topic,
+    wanted: &ListOffsetsPartition,
+    isolation: Isolation,
+) -> Answer<ListOffsetsPartitionResponse> {
+    let query = match wanted.timestamp {
+        LATEST | EARLIEST | EARLIEST_LOCAL | LATEST_TIERED => OffsetQuery::Ends,
+        MAX_TIMESTAMP => OffsetQuery::MaxTimestamp,
+        time @ 0.. => OffsetQuery::Time(time),
+        other => refuse!(UNSUPPORTED_VERSION, "{other} is no timestamp"),
+    };
+    let (cluster, known_epoch) = (call.cluster(), wanted.current_leader_epoch);
+    let (partition, epoch) = cluster.open(topic, wanted.partition_index, known_epoch)?;
+    let offsets = acknowledged_offsets(call, topic, partition, query).await?;
+    let end = visible_end(isolation, offsets.log_end, offsets.stable_end);
+    let found = match wanted.timestamp {
+        LATEST => Some((end, -1)),
+        EARLIEST | EARLIEST_LOCAL => Some((offsets.log_start, -1)),
+        _ => offsets.found.filter(|(offset, _)| *offset < end),
+    };
+    let Some((offset, timestamp)) = found else {
+        return Ok(ListOffsetsPartitionResponse::default());
+    };
+    Ok(message!(ListOffsetsPartitionResponse {
+        offset: to_i64(offset),
+        timestamp,
+        leader_epoch: if call.version >= 4 { epoch } else { -1 },
+    }))
+}
+
+/// Answers a query so that it covers all records that were acknowledged before.
+async fn acknowledged_offsets(
+    call: &Call,
+    topic: &Topic,
+    partition: Partition,
+    query: OffsetQuery,
+) -> Answer<Offsets> {
+    let level = topic.options().read_level;
+    // With acks=1, a lone broker acknowledges records before they are visible at this level.
+    if !call.broker().is_replicated()
+        && level == Durability::Durable
+        && let Some(last) = partition.log_end_offset().checked_sub(1)
+        && last >= partition.durable_offset()
+    {
+        let mut ends = Ends::default();
+        let awaited = (partition.clone(), last, level, Isolation::ReadUncommitted);
+        ends.partitions.push(awaited);
+        let deadline = Instant::now() + SYNC_TIMEOUT;
+        let synced = call.wait_until(deadline, |waker| ends.poll_growth(waker));
+        if synced.await.is_none() {
+            refuse!(REQUEST_TIMED_OUT, "the partition is still being synced");
+        }
+    }
+    call.read(partition.offsets(query, level), topic, &partition)
+        .await
+}
+
+/// A client asks this after a change of the leader, to find records that it has read and that are
+/// lost. Clients see only records that no leader can lose, so each epoch ends where the log does.
+pub(crate) async fn offset_for_leader_epoch(
+    call: Call,
+    request: OffsetForLeaderEpochRequest,
+) -> OffsetForLeaderEpochResponse {
+    let (mut response, cluster) = (OffsetForLeaderEpochResponse::default(), call.cluster());
+    for wanted in request.topics {
+        let topic = call.visible_topic(&wanted.topic);
+        let mut partitions = Vec::new();
+        for wanted in &wanted.partitions {
+            let found = match &topic {
+                Ok(topic) => end_of_epoch(&call, cluster, topic, wanted).await,
+                Err(refusal) => Err(refusal.clone()),
+            };
+            let error_code = code(&found);
+            let (leader_epoch, end_offset) = found.unwrap_or((-1, -1));
+            partitions.push(message!(EpochEndOffset {
+                partition: wanted.partition,
+                error_code,
+                leader_epoch,
+                end_offset,
+            }));
+        }
+        response.topics.push(message!(OffsetForLeaderTopicResult {
+            topic: wanted.topic,
+            partitions
+        }));
+    }
+    response
+}
+
+async fn end_of_epoch(
+    call: &Call,
+    cluster: &ClusterView,
+    topic: &Topic,
+    wanted: &OffsetForLeaderPartition,
+) -> Answer<(i32, i64)> {
+    let (partition, epoch) = cluster.open(topic, wanted.partition, wanted.current_leader_epoch)?;
+    let offsets = acknowledged_offsets(call, topic, partition, OffsetQuery::Ends).await?;
+    Ok((wanted.leader_epoch.min(epoch), to_i64(offsets.log_end)))
+}

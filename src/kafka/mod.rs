@@ -1,0 +1,56 @@
+//! A server that speaks Kafka's protocol, so that Kafka's clients can use a broker.
+//!
+//! ```
+//! use annals::{Broker, kafka::KafkaServer};
+//!
+//! let broker = Broker::options().open_in_memory()?;
+//! let server = KafkaServer::bind(&broker, "127.0.0.1:0")?;
+//! println!("bootstrap.servers={}", server.address());
+//! # Ok::<(), annals::Error>(())
+//! ```
+//!
+//! The program can go on using the broker's own handles beside the server. `docs/kafka.md` says
+//! what works, and what differs from Apache Kafka.
+
+// The modules from top to bottom. Each uses only those below it.
+//
+//     server        the listener and the threads
+//     connection    one socket: frames in, frames out, and their timeouts
+//     apis          the table of API keys, and a request on its way to a response
+//     produce  fetch  metadata  topics  replicas  configs  sasl
+//                   one `async fn` for each API. They know no socket and need no runtime
+//     call          what such a function can use: the broker, the client, permissions, a timeout
+//     leaders  options  users  access  tls  memory
+//     scram  codes  wire
+//                   the protocol itself. These know nothing of a server
+
+#[macro_use]
+mod wire;
+#[macro_use]
+mod codes;
+
+mod access;
+mod apis;
+mod call;
+mod configs;
+mod connection;
+mod fetch;
+mod leaders;
+mod memory;
+mod metadata;
+mod options;
+mod produce;
+mod replicas;
+mod sasl;
+mod scram;
+mod server;
+mod tls;
+mod topics;
+mod users;
+
+pub use access::{Access, Operation, Resource};
+#[cfg(fuzzing)]
+pub use apis::DirectConnection;
+pub use options::{KafkaOptions, MissingTopics};
+pub use server::KafkaServer;
+pub use tls::ServerTls;

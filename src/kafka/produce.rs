@@ -1,0 +1,224 @@
+//! Produce, and idempotent producers.
+
+use crate::kafka::access::Operation;
+use crate::kafka::call::{Call, Reply};
+use crate::kafka::codes::{self, Answer, outcome};
+use crate::kafka::scram::secret_bytes;
+
+use crate::kafka::wire::describe_producers_response::{
+    PartitionResponse, ProducerState, TopicResponse,
+};
+use crate::kafka::wire::produce_request::PartitionProduceData;
+use crate::kafka::wire::produce_response::{PartitionProduceResponse, TopicProduceResponse};
+use crate::kafka::wire::{
+    DescribeProducersRequest, DescribeProducersResponse, InitProducerIdRequest,
+    InitProducerIdResponse, ProduceRequest, ProduceResponse, to_i32, to_i64,
+};
+use crate::log::ProducerDescription;
+use crate::partition::{Condition, Partition};
+use crate::receipt::{Durability, Receipt};
+use crate::record::{BatchRef, Compression, RECORDS_LEN_MAX, SealedBatch, TimestampSource};
+use crate::topic::Topic;
+use std::collections::HashSet;
+use std::future::poll_fn;
+use std::task::Poll;
+use std::time::Duration;
+
+/// The client wants no response.
+const ACKS_NONE: i16 = 0;
+/// The client wants a response when the records are written.
+const ACKS_LEADER: i16 = 1;
+/// The client wants a response when the records are as safe as their topic makes them.
+const ACKS_ALL: i16 = -1;
+
+/// The longest wait for the memory in which a batch is decompressed.
+const DECOMPRESSION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An append that has begun.
+struct Append {
+    topic: Topic,
+    partition: Partition,
+    receipt: Receipt,
+    /// The time that the batch was stamped with, or -1.
+    log_append_time_ms: i64,
+}
+
+pub(crate) async fn produce(call: Call, request: ProduceRequest) -> Reply<ProduceResponse> {
+    let mut topics = Vec::new();
+    for data in &request.topic_data {
+        let topic = call.topic(&data.name, Operation::Write);
+        let begin = |data| begin_append(&call, &request, topic.clone()?, data);
+        topics.push(Vec::from_iter(data.partition_data.iter().map(begin)));
+    }
+    // Polling a receipt asks for its sync. All are polled before one is awaited, so that they can
+    // share a sync.
+    poll_fn(|context| {
+        for append in topics.iter().flatten().flatten() {
+            let _ = append.receipt.finish(Some(context.waker()));
+        }
+        Poll::Ready(())
+    })
+    .await;
+
+    let mut response = ProduceResponse::default();
+    for (data, appends) in request.topic_data.iter().zip(topics) {
+        let mut partition_responses = Vec::new();
+        for (data, append) in data.partition_data.iter().zip(appends) {
+            let finished = finish_append(&call, append).await;
+            let (error_code, error_message) = outcome(&finished);
+            let refused = |_| {
+                message!(PartitionProduceResponse {
+                    base_offset: -1,
+                    error_code,
+                    error_message
+                })
+            };
+            let mut partition = finished.unwrap_or_else(refused);
+            partition.index = data.index;
+            partition_responses.push(partition);
+        }
+        response.responses.push(message!(TopicProduceResponse {
+            name: data.name.clone(),
+            partition_responses
+        }));
+    }
+    if request.acks != ACKS_NONE {
+        return Reply::Send(response);
+    }
+    // Only a closed connection makes such a client notice, and look up the leaders again.
+    let mut all = response
+        .responses
+        .iter()
+        .flat_map(|it| &it.partition_responses);
+    match all.find_map(|partition| partition.error_message.as_ref()) {
+        Some(message) => Reply::Close(error!(InvalidInput, "records with acks=0: {message}")),
+        None => Reply::Nothing,
+    }
+}
+
+fn begin_append(
+    call: &Call,
+    request: &ProduceRequest,
+    topic: Topic,
+    data: &PartitionProduceData,
+) -> Answer<Append> {
+    let options = topic.options();
+    let durability = match request.acks {
+        ACKS_NONE | ACKS_LEADER => Durability::Written,
+        ACKS_ALL => options.durability,
+        acks => refuse!(INVALID_REQUIRED_ACKS, "acks is {acks}: expected 0, 1 or -1"),
+    };
+    topic.ensure_not_internal()?;
+    let (partition, _) = call.cluster().open(&topic, data.index, -1)?;
+    let batch = seal(
+        call,
+        &partition,
+        data.records.as_deref().unwrap_or_default(),
+    )?;
+    if batch.batch().is_transactional() {
+        refuse!(INVALID_TXN_STATE, "the producer has no open transaction");
+    }
+    let log_append_time_ms = match options.timestamps {
+        TimestampSource::Append => batch.batch().max_timestamp().as_millis(),
+        TimestampSource::Producer => -1,
+    };
+    Ok(Append {
+        receipt: partition.append_sealed(batch, durability, Condition::None),
+        topic,
+        partition,
+        log_append_time_ms,
+    })
+}
+
+/// Checks a client's batch. That decompresses it, so it waits for its turn if it is compressed.
+fn seal(call: &Call, partition: &Partition, bytes: &[u8]) -> Answer<SealedBatch> {
+    let compression = BatchRef::unverified(bytes).and_then(|batch| batch.compression().ok());
+    let needed_bytes = if compression.is_some_and(|it| it != Compression::None) {
+        RECORDS_LEN_MAX
+    } else {
+        0
+    };
+    let memory = &call.service().decompression;
+    let Some(_reservation) = memory.reserve(needed_bytes, DECOMPRESSION_TIMEOUT) else {
+        refuse!(REQUEST_TIMED_OUT, "too many batches are being decompressed");
+    };
+    Ok(partition.seal(bytes)?)
+}
+
+async fn finish_append(call: &Call, append: Answer<Append>) -> Answer<PartitionProduceResponse> {
+    let Append {
+        topic,
+        partition,
+        receipt,
+        log_append_time_ms,
+    } = append?;
+    let Some(stored) = call.wait_for_leader(&receipt, &topic, &partition).await? else {
+        // Not NOT_LEADER_OR_FOLLOWER, by which some clients conclude that nothing was stored.
+        refuse!(REQUEST_TIMED_OUT, "the partition has lost its leader");
+    };
+    Ok(message!(PartitionProduceResponse {
+        base_offset: to_i64(stored.offset()),
+        log_append_time_ms,
+        log_start_offset: to_i64(partition.log_start_offset()),
+    }))
+}
+
+/// Gives an idempotent producer its id.
+///
+/// Ids are random, so neither a counter has to be stored nor the cluster asked. They have 53 bits,
+/// which clients in JavaScript can represent. A producer that had an id gets a new one.
+pub(crate) async fn init_producer_id(
+    _: Call,
+    request: InitProducerIdRequest,
+) -> crate::Result<InitProducerIdResponse> {
+    if request.transactional_id.is_some() {
+        return Ok(message!(InitProducerIdResponse {
+            error_code: codes::UNSUPPORTED_VERSION,
+            producer_epoch: -1,
+        }));
+    }
+    let producer_id = to_i64(u64::from_le_bytes(secret_bytes()?) >> (64 - 53));
+    Ok(message!(InitProducerIdResponse { producer_id }))
+}
+
+pub(crate) async fn describe_producers(
+    call: Call,
+    request: DescribeProducersRequest,
+) -> DescribeProducersResponse {
+    let describe = |producer: ProducerDescription| {
+        message!(ProducerState {
+            producer_id: producer.id,
+            producer_epoch: producer.epoch.into(),
+            last_sequence: producer.last_sequence.unwrap_or(-1),
+            last_timestamp: producer.last_timestamp,
+            coordinator_epoch: producer.last_transaction.map_or(-1, to_i32),
+            current_txn_start_offset: producer.transaction_start.map_or(-1, to_i64),
+        })
+    };
+    // Each partition is described once. Otherwise a small request could ask for a huge response.
+    let (mut response, mut seen) = (DescribeProducersResponse::default(), HashSet::new());
+    for wanted in &request.topics {
+        let topic = call.topic(&wanted.name, Operation::Read);
+        let find = |number| -> Answer<_> {
+            let (partition, _) = call.cluster().open(&topic.clone()?, number, -1)?;
+            Ok(partition.producers()?)
+        };
+        let answer = |&partition_index: &i32| {
+            let found = find(partition_index);
+            let (error_code, error_message) = outcome(&found);
+            message!(PartitionResponse {
+                partition_index,
+                error_code,
+                error_message,
+                active_producers: found.into_iter().flatten().map(describe).collect(),
+            })
+        };
+        let numbers = wanted.partition_indexes.iter();
+        let numbers = numbers.filter(|number| seen.insert((&*wanted.name, **number)));
+        response.topics.push(message!(TopicResponse {
+            name: wanted.name.clone(),
+            partitions: numbers.map(answer).collect(),
+        }));
+    }
+    response
+}

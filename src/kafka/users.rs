@@ -1,0 +1,135 @@
+//! The users who can log in: those of the options, and those that clients have added.
+//!
+//! The added ones are records of a compacted topic, so they survive a restart and all brokers of a
+//! cluster know them. The key is the number of the hash function and the user's name. The value is
+//! the [`Credential`] as JSON.
+
+use crate::broker::Broker;
+use crate::error::unless;
+use crate::kafka::scram::{Credential, Hash, secret_bytes};
+use crate::receipt::Receipt;
+use crate::record::Record;
+use crate::settings::{Compaction, TopicOptions};
+use crate::table::Table;
+use crate::{ErrorKind, Result};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The topic with the added users. No client can see or use it.
+pub(crate) const USERS_TOPIC: &str = "__kafka_users";
+
+pub(crate) type Credentials = BTreeMap<(String, Hash), Credential>;
+
+pub(crate) struct Users {
+    broker: Broker,
+    configured: Credentials,
+    /// The content of `USERS_TOPIC`, with the id of that topic.
+    stored: Mutex<Option<(u128, Table)>>,
+    /// Salts are derived from this, so that a user who does not exist has a constant one, too.
+    salt_key: [u8; 32],
+}
+
+impl Users {
+    pub(crate) fn new(broker: &Broker, passwords: BTreeMap<String, String>) -> Result<Self> {
+        let mut users = Self {
+            broker: broker.clone(),
+            configured: Credentials::new(),
+            stored: Mutex::default(),
+            salt_key: secret_bytes()?,
+        };
+        for (name, password) in passwords {
+            for hash in Hash::ALL {
+                let credential =
+                    Credential::from_password(hash, &password, users.salt(&name, hash));
+                users.configured.insert((name.clone(), hash), credential);
+            }
+        }
+        Ok(users)
+    }
+
+    pub(crate) fn is_login_required(&self) -> bool {
+        !self.configured.is_empty()
+    }
+
+    /// Whether the user is from the options. No client can change such a user.
+    pub(crate) fn is_configured(&self, name: &str) -> bool {
+        let key = (name.to_owned(), Hash::Sha256);
+        self.configured.contains_key(&key)
+    }
+
+    fn salt(&self, name: &str, hash: Hash) -> Vec<u8> {
+        hash.hmac(&self.salt_key, name.as_bytes())[..16].to_vec()
+    }
+
+    /// The user's credential for one hash function, if there is one.
+    pub(crate) fn find(&self, name: &str, hash: Hash) -> Result<Option<Credential>> {
+        if let Some(credential) = self.configured.get(&(name.to_owned(), hash)) {
+            return Ok(Some(credential.clone()));
+        }
+        let found = self.read_stored(|table| table.latest(&key(name, hash)).and_then(decode))?;
+        Ok(found.flatten())
+    }
+
+    /// Stands in for a user who does not exist, so that a login does not reveal who does.
+    pub(crate) fn decoy(&self, name: &str, hash: Hash) -> Credential {
+        Credential::unusable(self.salt(name, hash))
+    }
+
+    pub(crate) fn all(&self) -> Result<Credentials> {
+        let entry = |(key, value): (&[u8], &[u8])| {
+            let (number, name) = key.split_first()?;
+            let hash = Hash::ALL.into_iter().find(|it| *it as u8 == *number)?;
+            let name = String::from_utf8(name.to_vec()).ok()?;
+            Some(((name, hash), decode(value)?))
+        };
+        let stored = self.read_stored(|table| table.iter().filter_map(entry).collect())?;
+        let mut all: Credentials = stored.unwrap_or_default();
+        all.extend(self.configured.clone());
+        Ok(all)
+    }
+
+    /// Sets or removes credentials of a user, all or none of them.
+    pub(crate) fn store(
+        &self,
+        name: &str,
+        changes: &[(Hash, Option<Credential>)],
+    ) -> Result<Receipt> {
+        let compaction = Compaction::ByKey(Duration::from_secs(86_400));
+        let options = TopicOptions::new().compaction(compaction);
+        let topic = self.broker.ensure_topic(USERS_TOPIC, options)?;
+        let encode = |it| serde_json::to_vec(it).expect("numbers fit into JSON");
+        let entries: Vec<_> = changes
+            .iter()
+            .map(|(hash, credential)| (key(name, *hash), credential.as_ref().map(encode)))
+            .collect();
+        let records = entries.iter().map(|(key, value)| match value {
+            Some(value) => Record::new(value).key(key),
+            None => Record::tombstone().key(key),
+        });
+        Ok(topic.partition(0)?.append(records))
+    }
+
+    /// Brings the table up to date and reads it. `None` if no user was ever added.
+    fn read_stored<T>(&self, read: impl FnOnce(&Table) -> T) -> Result<Option<T>> {
+        let Some(topic) = unless(ErrorKind::NotFound, self.broker.topic(USERS_TOPIC))? else {
+            return Ok(None);
+        };
+        let mut stored = self.stored.lock();
+        let table = match &mut *stored {
+            Some((id, table)) if *id == topic.id() => table,
+            other => &mut other.insert((topic.id(), Table::open(&topic)?)).1,
+        };
+        table.update()?;
+        Ok(Some(read(table)))
+    }
+}
+
+fn key(name: &str, hash: Hash) -> Vec<u8> {
+    [&[hash as u8], name.as_bytes()].concat()
+}
+
+/// A value that cannot be decoded lets nobody log in.
+fn decode(value: &[u8]) -> Option<Credential> {
+    serde_json::from_slice(value).ok()
+}

@@ -1,0 +1,225 @@
+//! Three brokers, each with a server.
+
+use crate::client::*;
+use crate::{admin, wait_for};
+use annals::cluster::{Cluster, Inbox, Lane, MemoryNetwork, Transport};
+use annals::kafka::KafkaServer;
+use annals::{Broker, Result};
+use kafka_wire::metadata_response::MetadataResponsePartition;
+use kafka_wire::*;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+
+/// A transport that loses all frames from and to the broker whose number is in `cut_off`.
+#[derive(Debug)]
+struct Cuttable<T> {
+    transport: T,
+    number: u32,
+    cut_off: Arc<AtomicU32>,
+}
+
+impl<T: Transport> Transport for Cuttable<T> {
+    fn start(&self, inbox: Inbox) -> Result<()> {
+        self.transport.start(inbox)
+    }
+
+    fn send(&self, to: &str, lane: Lane, frame: Vec<u8>) {
+        let cut_off = self.cut_off.load(SeqCst);
+        if self.number != cut_off && to != cut_off.to_string() {
+            self.transport.send(to, lane, frame);
+        }
+    }
+
+    fn close(&self) {
+        self.transport.close();
+    }
+}
+
+struct Three {
+    brokers: Vec<Broker>,
+    servers: Vec<KafkaServer>,
+    cut_off: Arc<AtomicU32>,
+}
+
+impl Three {
+    /// The brokers have the numbers 1 to 3. The first `server_count` of them run a server.
+    fn start(server_count: usize) -> Self {
+        let (network, cut_off) = (MemoryNetwork::new(), Arc::<AtomicU32>::default());
+        let open = |number: u32| {
+            let transport = Cuttable {
+                transport: network.transport(&number.to_string()),
+                number,
+                cut_off: cut_off.clone(),
+            };
+            let cluster = Cluster::new(number, number.to_string(), transport);
+            let options = Broker::options().cluster(cluster.peers(["1", "2", "3"]));
+            std::thread::spawn(move || options.open_in_memory().unwrap())
+        };
+        let brokers = Vec::from([1, 2, 3].map(open).map(|it| it.join().unwrap()));
+        let bind = |broker| KafkaServer::bind(broker, "127.0.0.1:0").unwrap();
+        let servers = brokers.iter().take(server_count).map(bind).collect();
+        let three = Self {
+            brokers,
+            servers,
+            cut_off,
+        };
+        let created = three.client(1).call(7, admin::create("orders", 3, &[]));
+        assert_eq!(created.topics[0].replication_factor, 3);
+        three
+    }
+
+    fn client(&self, number: i32) -> Client {
+        Client::connect(self.servers[number as usize - 1].address())
+    }
+
+    /// Partition 0 as one broker sees it, if it knows a leader.
+    fn partition(&self, asked: i32) -> Option<MetadataResponsePartition> {
+        let topic = self.client(asked).topic("orders");
+        topic
+            .partitions
+            .into_iter()
+            .next()
+            .filter(|it| it.error_code == 0)
+    }
+
+    /// Sends a batch to the leader that `asked` names, until that succeeds.
+    fn produce(&self, asked: i32, batch: &[u8]) -> (MetadataResponsePartition, i64) {
+        wait_for("a leader to take the batch", || {
+            let partition = self.partition(asked)?;
+            if partition.leader_id as u32 == self.cut_off.load(SeqCst) {
+                return None;
+            }
+            let mut leader = self.client(partition.leader_id);
+            let (code, offset) = leader.produce("orders", 0, batch.to_vec());
+            assert!(
+                [0, 3, 6, 7].contains(&code),
+                "clients do not retry after {code}"
+            );
+            (code == 0).then_some((partition, offset))
+        })
+    }
+}
+
+#[test]
+fn any_broker_sends_clients_to_the_leader() {
+    let three = Three::start(3);
+    let ports: Vec<_> = three
+        .servers
+        .iter()
+        .map(|it| i32::from(it.address().port()))
+        .collect();
+    let cluster_ids = [1, 2, 3].map(|asked| {
+        wait_for("all addresses", || {
+            let response = three.client(asked).call(12, metadata("orders"));
+            let is_complete = response.brokers.iter().map(|it| it.port).eq(ports.clone());
+            is_complete.then_some(response.cluster_id.unwrap())
+        })
+    });
+    assert!(
+        cluster_ids
+            .iter()
+            .all(|id| id.len() == 22 && *id == cluster_ids[0])
+    );
+    let (partition, offset) = three.produce(2, &numbered_batch(7, 0, 0));
+    assert_eq!((offset, partition.replica_nodes.len()), (0, 3));
+
+    wait_for(
+        "a follower to refuse, and the leader to check epochs",
+        || {
+            let partition = three.partition(1)?;
+            let mut follower = three.client(partition.leader_id % 3 + 1);
+            let mut leader = three.client(partition.leader_id);
+            let [old, present, future] = [-1, 0, 1].map(|change| {
+                let mut request = fetch("orders", 0, 0);
+                request.topics[0].partitions[0].current_leader_epoch =
+                    partition.leader_epoch + change;
+                fetched(leader.call(12, request)).error_code
+            });
+            let codes = [
+                follower.produce("orders", 0, numbered_batch(7, 0, 0)).0,
+                follower.fetch("orders", 0, 0).error_code,
+                follower.offset("orders", 0, -1).0,
+            ];
+            (codes == [6; 3] && [old, present, future] == [74, 0, 75]).then_some(())
+        },
+    );
+}
+
+#[test]
+fn one_server_is_enough_for_all_partitions() {
+    let three = Three::start(1);
+    let mut client = three.client(1);
+    for partition in 0..3 {
+        wait_for("the batch to be stored", || {
+            (client.produce("orders", partition, numbered_batch(7, 0, 0)) == (0, 0)).then_some(())
+        });
+        let data = fetched(client.call(12, long_fetch("orders", partition, 0)));
+        assert_eq!(base_offsets(&data), [0]);
+    }
+    // A second server takes its partitions, and gives them back when it stops.
+    let mut broker_count = || client.call(12, metadata("orders")).brokers.len();
+    let second = KafkaServer::bind(&three.brokers[1], "127.0.0.1:0").unwrap();
+    wait_for("its address", || (broker_count() == 2).then_some(()));
+    drop(second);
+    wait_for("its withdrawal", || (broker_count() == 1).then_some(()));
+
+    let everywhere = KafkaServer::options().allow_insecure();
+    let error = everywhere.bind(&three.brokers[1], "0.0.0.0:0").unwrap_err();
+    assert!(error.to_string().contains("`advertise`"), "{error}");
+}
+
+#[test]
+fn clients_lose_nothing_when_the_leader_is_cut_off() {
+    let three = Three::start(3);
+    wait_for("all addresses", || {
+        let count = |asked| {
+            three
+                .client(asked)
+                .call(12, metadata("orders"))
+                .brokers
+                .len()
+        };
+        ([1, 2, 3].map(count) == [3; 3]).then_some(())
+    });
+    let (old, _) = three.produce(1, &numbered_batch(7, 0, 0));
+    let (survivor, mut stranded) = (old.leader_id % 3 + 1, three.client(old.leader_id));
+    three.cut_off.store(old.leader_id as u32, SeqCst);
+
+    // An append that the old leader cannot finish is refused long before its own timeout.
+    stranded.send(11, &produce("orders", 0, numbered_batch(7, 0, 3)));
+    stranded
+        .stream
+        .set_read_timeout(Some(crate::TIMEOUT / 2))
+        .unwrap();
+    assert!([6, 7].contains(&produced(stranded.receive(11)).0));
+
+    // A client that has read to the end is never told that its offset is out of range.
+    let new = wait_for("a new leader", || {
+        let new = three
+            .partition(survivor)
+            .filter(|it| it.leader_id != old.leader_id)?;
+        let mut client = three.client(new.leader_id);
+        let (fetch_code, (code, end, _)) = (
+            client.fetch("orders", 0, 3).error_code,
+            client.offset("orders", 0, -1),
+        );
+        assert!([0, 6, 7].contains(&fetch_code), "{fetch_code}");
+        assert!(code != 0 || end == 3, "the log ends at {end}");
+        (code == 0).then_some(new)
+    });
+    assert!(new.leader_epoch > old.leader_epoch);
+    // The new leader recognises the repeat of a batch.
+    assert_eq!(three.produce(survivor, &numbered_batch(7, 0, 0)).1, 0);
+    assert_eq!(three.produce(survivor, &numbered_batch(7, 0, 3)).1, 3);
+
+    // The old leader reports neither a stale end nor a bad offset, and soon sends clients away.
+    let request = message!(FindCoordinatorRequest { key: "g".into() });
+    wait_for("the old leader to step down", || {
+        let fetch_code = stranded.fetch("orders", 0, 6).error_code;
+        let offset_code = stranded.offset("orders", 0, -1).0;
+        assert!(fetch_code != 1 && offset_code != 0);
+        let coordinator = stranded.call(3, request.clone()).node_id;
+        let idle_code = stranded.fetch("orders", 0, 3).error_code;
+        (idle_code == 6 && coordinator != old.leader_id).then_some(())
+    });
+}

@@ -1,0 +1,59 @@
+//! The Kafka server, through sockets: records, administration, security, and hostile clients.
+//!
+//! Real clients are in `tests/interop`.
+#![allow(unreachable_pub, reason = "nothing outside can use a test")]
+
+#[macro_use]
+mod client;
+
+mod admin;
+#[cfg(feature = "cluster")]
+mod cluster;
+mod frames;
+mod records;
+mod security;
+mod versions;
+
+use annals::kafka::{KafkaOptions, KafkaServer};
+use annals::{Broker, TopicOptions};
+use client::Client;
+use std::time::{Duration, Instant};
+
+/// Longer than anything takes on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A broker in memory with the topic "orders" of two partitions, and its server.
+struct Fixture {
+    broker: Broker,
+    server: KafkaServer,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        Self::with(KafkaOptions::new())
+    }
+
+    fn with(options: KafkaOptions) -> Self {
+        let broker = Broker::options().open_in_memory().unwrap();
+        let two = TopicOptions::new().partitions(2);
+        broker.create_topic("orders", two).unwrap();
+        let server = options.bind(&broker, "127.0.0.1:0").unwrap();
+        Self { broker, server }
+    }
+
+    fn client(&self) -> Client {
+        Client::connect(self.server.address())
+    }
+}
+
+#[track_caller]
+fn wait_for<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
+    let start = Instant::now();
+    loop {
+        if let Some(found) = find() {
+            return found;
+        }
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting for {what}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}

@@ -1,0 +1,135 @@
+//! Each version that the server advertises gets a response.
+//!
+//! A response with a field that its version lacks cannot be encoded, and closes the connection.
+
+use crate::client::*;
+use crate::{Fixture, admin};
+use kafka_wire::*;
+use std::collections::BTreeMap;
+
+/// Sends each version of an API, and removes it from the advertised ones.
+struct Tour {
+    fixture: Fixture,
+    left: BTreeMap<i16, (i16, i16)>,
+}
+
+impl Tour {
+    /// `request` gets the version, and the name of a topic that exists or of one that does not.
+    fn visit<R: RequestResponsePair>(&mut self, request: impl Fn(i16, &str) -> R) {
+        let (first, last) = self.left.remove(&R::API_KEY.value()).unwrap();
+        for version in first.max(R::SUPPORTED_VERSIONS.min().value())..=last {
+            for name in ["orders", "no such topic"] {
+                self.fixture.client().call(version, request(version, name));
+            }
+        }
+    }
+
+    fn visit_default<R: RequestResponsePair + Default>(&mut self) {
+        self.visit(|_, _| R::default());
+    }
+}
+
+#[test]
+fn each_advertised_version_is_answered() {
+    let fixture = Fixture::new();
+    let advertised = fixture.client().call(3, ApiVersionsRequest::default());
+    let range =
+        |api: api_versions_response::ApiVersion| (api.api_key, (api.min_version, api.max_version));
+    let left = advertised.api_keys.into_iter().map(range).collect();
+    let id = fixture.client().topic("orders").topic_id;
+    let mut tour = Tour { fixture, left };
+    // librdkafka 2.0 compresses only if this is so.
+    assert_eq!(tour.left[&0].0, 0);
+
+    tour.visit(|_, name| produce(name, 0, batch()));
+    tour.visit(|version, name| {
+        let mut request = fetch(name, 0, 0);
+        if version >= 13 && name == "orders" {
+            request.topics[0].topic_id = id;
+        }
+        request
+    });
+    tour.visit(|_, name| list_offsets(name, 0, 0));
+    tour.visit(|version, name| {
+        let mut request = metadata(name);
+        request.include_topic_authorized_operations = version >= 8;
+        request.include_cluster_authorized_operations = (8..=10).contains(&version);
+        request
+    });
+    tour.visit(|_, name| {
+        let topic = message!(offset_for_leader_epoch_request::OffsetForLeaderTopic {
+            topic: name.into(),
+            partitions: vec![Default::default()],
+        });
+        message!(OffsetForLeaderEpochRequest {
+            topics: vec![topic]
+        })
+    });
+    tour.visit(|version, name| match version {
+        ..4 => message!(FindCoordinatorRequest { key: name.into() }),
+        4.. => message!(FindCoordinatorRequest {
+            coordinator_keys: vec![name.into()]
+        }),
+    });
+    tour.visit(|version, name| admin::create(&format!("{name}{version}"), 1, &[]));
+    tour.visit(|version, name| match version {
+        ..6 => admin::delete(&format!("{name}{version}")),
+        6.. => message!(DeleteTopicsRequest {
+            topics: vec![Default::default()]
+        }),
+    });
+    tour.visit(|version, name| admin::grow(name, 3 + i32::from(version)));
+    tour.visit(|_, name| admin::delete_records(name, 1));
+    tour.visit(|_, name| {
+        let mut request = admin::describe(2, name);
+        request.resources.extend(admin::describe(4, "0").resources);
+        request.include_synonyms = true;
+        request
+    });
+    tour.visit(|_, name| admin::alter(name, &[(0, "retention.ms", "9000000")]));
+    tour.visit(|_, name| admin::replace_settings(name, "retention.ms", "9000000"));
+    tour.visit(|_, _| message!(DescribeLogDirsRequest { topics: None }));
+    tour.visit(|_, name| {
+        let topic = message!(elect_leaders_request::TopicPartitions {
+            topic: name.into(),
+            partitions: vec![0],
+        });
+        message!(ElectLeadersRequest {
+            topic_partitions: Some(vec![topic])
+        })
+    });
+    tour.visit(|_, name| {
+        let topic = message!(alter_partition_reassignments_request::ReassignableTopic {
+            name: name.into(),
+            partitions: vec![Default::default()],
+        });
+        message!(AlterPartitionReassignmentsRequest {
+            topics: vec![topic]
+        })
+    });
+    tour.visit(|_, _| {
+        let topic = message!(describe_quorum_request::TopicData {
+            topic_name: "__cluster_metadata".into(),
+            partitions: vec![Default::default()],
+        });
+        message!(DescribeQuorumRequest {
+            topics: vec![topic]
+        })
+    });
+    tour.visit(|_, _| {
+        message!(InitProducerIdRequest {
+            transactional_id: None
+        })
+    });
+    tour.visit_default::<ApiVersionsRequest>();
+    tour.visit_default::<DescribeProducersRequest>();
+    tour.visit_default::<DescribeClusterRequest>();
+    tour.visit_default::<DescribeTopicPartitionsRequest>();
+    tour.visit_default::<AlterReplicaLogDirsRequest>();
+    tour.visit_default::<ListPartitionReassignmentsRequest>();
+    tour.visit_default::<SaslHandshakeRequest>();
+    tour.visit_default::<SaslAuthenticateRequest>();
+    tour.visit_default::<DescribeUserScramCredentialsRequest>();
+    tour.visit_default::<AlterUserScramCredentialsRequest>();
+    assert_eq!(tour.left, BTreeMap::new(), "these APIs need a visit");
+}
