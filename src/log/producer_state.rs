@@ -7,9 +7,6 @@
 //! A log that never had a batch with a producer id does none of this. The file `state` says whether
 //! it had one.
 
-#[cfg(test)]
-pub(crate) mod tests;
-
 use crate::disk::Directory;
 use crate::error::unless;
 use crate::health::{Activity, queue_event};
@@ -476,3 +473,6 @@ fn save(upkeep: &mut UpkeepGuard<'_>) -> Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -29,7 +29,7 @@ pub enum Lane {
     Control,
     /// Frames with new records.
     Records,
-    /// Frames with stored records, for a reader or for a replica that has to catch up.
+    /// Frames with stored records, for a reader or a replica that catches up.
     Fetch,
 }
 

@@ -10,7 +10,7 @@ use crate::record::{
     Batch, BatchProducer, Compression, Condition, Isolation, Marker, Outcome, Record, SealedBatch,
     Timestamp, TimestampSource,
 };
-use crate::{
+use annals::{
     Broker, Clock, Compaction, Maintenance, Partition, PartitionOptions, Reader, Retention,
     StartAt, Table, TopicOptions,
 };
