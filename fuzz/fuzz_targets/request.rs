@@ -6,8 +6,9 @@
 
 use annals::kafka::{DirectConnection, KafkaOptions};
 use annals::{Broker, Maintenance, Record, TopicOptions};
-use annals_fuzz as _;
+use annals_fuzz::ALLOCATION_MAX;
 use libfuzzer_sys::fuzz_target;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// Repairs the checksum of a batch at the end of a request, which a fuzzer would never get right.
 fn repair_checksum(frame: &mut [u8]) {
@@ -22,6 +23,8 @@ fn repair_checksum(frame: &mut [u8]) {
 }
 
 fuzz_target!(|input: &[u8]| {
+    // A compressed batch may expand to 64 MiB, and its codec needs buffers of its own.
+    ALLOCATION_MAX.store(320 << 20, Relaxed);
     let options = Broker::options().maintenance(Maintenance::Manual).seed(1);
     let broker = options.open_in_memory().unwrap();
     let topic = broker.create_topic("t", TopicOptions::new()).unwrap();

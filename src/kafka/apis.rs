@@ -91,7 +91,7 @@ const APIS: &[Api] = apis! {
     ElectLeadersRequest                  0..=2  => replicas::elect_leaders,
     AlterPartitionReassignmentsRequest   0..=1  => replicas::alter_reassignments,
     ListPartitionReassignmentsRequest    0..=0  => replicas::list_reassignments,
-    DescribeQuorumRequest                0..=1  => replicas::describe_quorum,
+    DescribeQuorumRequest                0..=2  => replicas::describe_quorum,
 
     // Security.
     SaslHandshakeRequest                 0..=1  => sasl::handshake,

@@ -310,11 +310,11 @@ impl Call {
 
     fn find_topic(&self, name: &str) -> Answer<Topic> {
         let topic = self.broker().topic(name);
-        Ok(topic.map_err(|error| match error.kind() {
+        topic.map_err(|error| match error.kind() {
             // No topic has an invalid name. Kafka objects to one only when it is to be created.
             crate::ErrorKind::InvalidInput => refusal!(UNKNOWN_TOPIC_OR_PARTITION, "{error}"),
             _ => error.into(),
-        })?)
+        })
     }
 
     /// All topics that the client may know of, by name. One that cannot be opened has its error.

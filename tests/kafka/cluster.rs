@@ -3,6 +3,7 @@
 use crate::client::*;
 use crate::{admin, wait_for};
 use annals::cluster::{Cluster, Inbox, Lane, MemoryNetwork, Transport};
+use annals::disk::SimDisk;
 use annals::kafka::KafkaServer;
 use annals::{Broker, Result};
 use kafka_wire::metadata_response::MetadataResponsePartition;
@@ -35,7 +36,20 @@ impl<T: Transport> Transport for Cuttable<T> {
     }
 }
 
+fn open(network: &MemoryNetwork, cut_off: &Arc<AtomicU32>, number: u32, disk: &SimDisk) -> Broker {
+    let transport = Cuttable {
+        transport: network.transport(&number.to_string()),
+        number,
+        cut_off: cut_off.clone(),
+    };
+    let cluster = Cluster::new(number, number.to_string(), transport);
+    let options = Broker::options().cluster(cluster.peers(["1", "2", "3"]));
+    options.open_in(disk.root()).unwrap()
+}
+
 struct Three {
+    network: MemoryNetwork,
+    disks: [SimDisk; 3],
     brokers: Vec<Broker>,
     servers: Vec<KafkaServer>,
     cut_off: Arc<AtomicU32>,
@@ -45,20 +59,19 @@ impl Three {
     /// The brokers have the numbers 1 to 3. The first `server_count` of them run a server.
     fn start(server_count: usize) -> Self {
         let (network, cut_off) = (MemoryNetwork::new(), Arc::<AtomicU32>::default());
-        let open = |number: u32| {
-            let transport = Cuttable {
-                transport: network.transport(&number.to_string()),
-                number,
-                cut_off: cut_off.clone(),
-            };
-            let cluster = Cluster::new(number, number.to_string(), transport);
-            let options = Broker::options().cluster(cluster.peers(["1", "2", "3"]));
-            std::thread::spawn(move || options.open_in_memory().unwrap())
-        };
-        let brokers = Vec::from([1, 2, 3].map(open).map(|it| it.join().unwrap()));
+        let disks = [1, 2, 3].map(SimDisk::new);
+        let brokers = std::thread::scope(|scope| {
+            let (network, cut_off, disks) = (&network, &cut_off, &disks);
+            let open =
+                move |number: u32| open(network, cut_off, number, &disks[number as usize - 1]);
+            let threads = [1, 2, 3].map(|number| scope.spawn(move || open(number)));
+            Vec::from(threads.map(|thread| thread.join().unwrap()))
+        });
         let bind = |broker| KafkaServer::bind(broker, "127.0.0.1:0").unwrap();
         let servers = brokers.iter().take(server_count).map(bind).collect();
         let three = Self {
+            network,
+            disks,
             brokers,
             servers,
             cut_off,
@@ -222,4 +235,23 @@ fn clients_lose_nothing_when_the_leader_is_cut_off() {
         let idle_code = stranded.fetch("orders", 0, 3).error_code;
         (idle_code == 6 && coordinator != old.leader_id).then_some(())
     });
+}
+
+#[test]
+fn a_broker_that_restarts_without_a_server_gets_no_clients() {
+    let mut three = Three::start(2);
+    let mut client = three.client(1);
+    let mut broker_count = || client.call(12, metadata("orders")).brokers.len();
+    wait_for("both addresses", || (broker_count() == 2).then_some(()));
+    // In this order the server cannot withdraw its address, as in a crash.
+    three.brokers[1].close().unwrap();
+    three.servers.pop();
+    assert_eq!(broker_count(), 2);
+    let _restarted = open(
+        &three.network,
+        &three.cut_off,
+        2,
+        &three.disks[1].after_kill(),
+    );
+    wait_for("the withdrawal", || (broker_count() == 1).then_some(()));
 }
