@@ -39,7 +39,7 @@ pub struct KafkaOptions {
     pub(crate) idle_max: Duration,
 }
 
-/// What a server does when a client asks for a topic that does not exist.
+/// What a server does when a client asks for a missing topic.
 ///
 /// ```
 /// use annals::kafka::{KafkaOptions, MissingTopics};
