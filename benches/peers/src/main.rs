@@ -5,6 +5,7 @@
 //!                                              table and the chart into `docs/`
 //! cargo run --release -- run DIRECTORY durable measures only the rows with this word. All other figures stay
 //! cargo run --release -- run DIRECTORY short   only measures and prints, with little data, in less than a minute: to see that it works
+//! cargo run --release -- run DIRECTORY short partition    the same for the rows with this word
 //! cargo run --release -- publish               writes the figures of `figures.txt` into `docs/` again
 //! ```
 //!
@@ -12,6 +13,7 @@
 //! median of 15 rounds, or of fewer, even one, if the log is slow or far behind. Everything that was appended is read back and checked.
 
 mod logs;
+mod partitions;
 mod report;
 mod work;
 
@@ -42,6 +44,7 @@ fn main() -> Result<()> {
     match arguments[..] {
         ["run", directory] => run(Path::new(directory), ROUNDS, 1, "")?,
         ["run", directory, "short"] => run(Path::new(directory), 1, 256, "")?,
+        ["run", directory, "short", word] => run(Path::new(directory), 1, 256, word)?,
         ["run", directory, word] => run(Path::new(directory), ROUNDS, 1, word)?,
         ["publish"] => report::publish(&report::load()?)?,
         // One measurement, in a process of its own.

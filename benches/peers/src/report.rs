@@ -65,11 +65,12 @@ fn machine() -> Result<String> {
 }
 
 /// The titles of the sections of the table and the chart.
-const SECTIONS: [&str; 4] = [
+const SECTIONS: [&str; 5] = [
     "Appends that wait for the disk",
     "Appends that do not wait for the disk",
     "Reads from the page cache",
     "Time to open a log",
+    "Durable records in partitions",
 ];
 
 /// The index in `SECTIONS`.
@@ -79,6 +80,7 @@ fn section(work: &Work) -> usize {
         Work::Append { .. } => 1,
         Work::Read { .. } => 2,
         Work::Open(_) => 3,
+        Work::Spread { .. } | Work::Deliver => 4,
     }
 }
 

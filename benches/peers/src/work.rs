@@ -58,6 +58,14 @@ pub enum Work {
     },
     /// Opens a log again, up to the end of the first append.
     Open(Ending),
+    /// Durable records for several partitions. One thread waits for the disk after a hundred records,
+    /// and each of several threads after every record.
+    Spread {
+        partitions: u32,
+        threads: u64,
+    },
+    /// From the start of a durable append until another thread has the record.
+    Deliver,
 }
 
 /// How the process ended that had the log open before.
@@ -126,7 +134,23 @@ const fn one(name: &'static str, unit: &'static str) -> Figure {
     Figure { name, unit }
 }
 
-pub const ROWS: [Row; 16] = [
+/// These can keep many partitions.
+const PARTITIONED: &[&str] = &["annals", "raft-engine", "fjall", "SQLite", "limit"];
+
+const fn spread(partitions: u32, threads: u64, figures: &'static [Figure]) -> Row {
+    Row {
+        work: Work::Spread {
+            partitions,
+            threads,
+        },
+        // A single thread writes enough for annals to fill a file of its journal.
+        bytes: if threads == 1 { 16 * MIB } else { 2 * MIB },
+        logs: PARTITIONED,
+        figures,
+    }
+}
+
+pub const ROWS: [Row; 25] = [
     Row {
         work: Work::Append {
             value: 100,
@@ -267,11 +291,28 @@ pub const ROWS: [Row; 16] = [
         logs: &["annals", "khata-rs", "seglog", "limit", "limit-batches"],
         figures: &[one("4 GiB to the disk, 100 B each", "M/s")],
     },
+    spread(1, 1, &[one("1 partition, 100 at once", "k/s")]),
+    spread(10, 1, &[one("10 partitions, 100 at once", "k/s")]),
+    spread(100, 1, &[one("100 partitions, 100 at once", "k/s")]),
+    spread(1000, 1, &[one("1,000 partitions, 100 at once", "k/s")]),
+    spread(1, 64, &[one("1 partition, 64 threads", "k/s")]),
+    spread(10, 64, &[one("10 partitions, 64 threads", "k/s")]),
+    spread(100, 64, &[one("100 partitions, 64 threads", "k/s")]),
+    spread(1000, 64, &[one("1,000 partitions, 64 threads", "k/s")]),
+    Row {
+        work: Work::Deliver,
+        bytes: MIB / 8,
+        logs: PARTITIONED,
+        figures: &[one("1 partition, from send to poll", "us")],
+    },
 ];
 
 /// Measures one log. Returns the figures of the row.
 pub fn measure(row: &Row, log: &str, directory: &Path, divisor: u64) -> Result<Vec<f64>> {
     match (log, &row.work) {
+        (_, Work::Spread { .. } | Work::Deliver) => {
+            crate::partitions::measure(&row.work, log, directory, row.bytes / divisor)
+        }
         ("annals", _) => row.measure::<Annals>(directory, divisor),
         ("annals-producer", _) => row.measure::<AnnalsProducer>(directory, divisor),
         ("khata-rs", _) => row.measure::<Khata>(directory, divisor),
@@ -375,6 +416,7 @@ impl Row {
                 }
                 Ok(vec![self.rate(started, read, value)])
             }
+            Work::Spread { .. } | Work::Deliver => Err("this needs a log with partitions".into()),
             Work::Open(_) => {
                 log.append(Records::new(1024, 1, 1).next())?;
                 let time = started.elapsed().as_secs_f64() * 1e3;
@@ -494,7 +536,7 @@ impl Records {
 }
 
 /// Bytes that no compression makes shorter.
-fn content(len: usize) -> Vec<u8> {
+pub fn content(len: usize) -> Vec<u8> {
     let mut state = 1_u64;
     let next = || {
         state = state
