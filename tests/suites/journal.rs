@@ -729,8 +729,12 @@ fn run(seed: u64, replayed: &AtomicU64) -> u64 {
     let (random, clock) = (&mut Rng::with_seed(seed), clock());
     // Ids of topics, salts of segments and names of journal files come from here.
     fastrand::seed(seed);
-    let (mut disk, mut model) = (SimDisk::new(seed), Model::new(random.usize(2..7)));
-    let mut images = 0;
+    let mut disk = if seed % 4 == 3 {
+        SimDisk::windows(seed)
+    } else {
+        SimDisk::new(seed)
+    };
+    let (mut model, mut images) = (Model::new(random.usize(2..7)), 0);
     for _ in 0..5 {
         if random.bool() {
             disk.stop_after(random.u64(..600));
