@@ -719,3 +719,33 @@ fn a_page_is_served_beside_a_writer() {
     server.kill().unwrap();
     server.wait().unwrap();
 }
+
+#[test]
+fn a_journal_that_a_power_cut_has_left() -> annals::Result<()> {
+    let (_dir, data) = with_topic("orders --partitions 2");
+    let broker = Broker::options().maintenance(annals::Maintenance::Manual);
+    let orders = broker.open(&data)?.topic("orders")?;
+    for value in ["first", "second"] {
+        drop(orders.partition(1)?.append([Record::new(value)]));
+        orders.partition(0)?.append([Record::new(value)]).wait()?;
+    }
+    drop(orders);
+    fs::remove_file(data.join("orders/0/new-1"))?;
+    refused("not-recovered", run(&data, "consume orders"));
+
+    let names = crate::support::journal_files(&annals::disk::RealDirectory::open(&data)?);
+    let journal = data.join(&names[0]);
+    let dumped = Run::from(tool("dump").arg(&journal).output()?).ok();
+    assert_eq!(dumped.matches(" entry topic=orders ").count(), 4);
+    let sound = fs::read(&journal)?;
+    fs::write(&journal, [&[0; 40], &sound[40..]].concat())?;
+    let verified = run(&data, "verify orders --partition 1");
+    assert_eq!(verified.code, Some(3));
+    assert!(String::from_utf8_lossy(&verified.out).contains(&names[0]));
+    fs::write(&journal, sound)?;
+
+    run(&data, "recover").ok();
+    let consumed = run(&data, "consume orders --partition 0").ok();
+    assert_eq!(consumed, "first\nsecond\n");
+    Ok(())
+}

@@ -108,6 +108,7 @@ pub const READ_ONLY: Advice = Advice(
     1,
     "run it as the owner of the files, or check how the file system is mounted",
 );
+pub const NOT_RECOVERED: Advice = Advice(1, "start the service, or run `annals recover`");
 pub const UNSUPPORTED: Advice = Advice(1, "use the version of annals that wrote the data");
 pub const DISK: Advice = Advice(1, "check the device and its file system, then run it again");
 pub const INPUT: Advice = Advice(
@@ -287,6 +288,7 @@ impl From<annals::Error> for Failure {
             ErrorKind::TooLarge => TOO_LARGE,
             ErrorKind::OutOfRange => OUT_OF_RANGE,
             ErrorKind::Locked => LOCKED,
+            ErrorKind::ReadOnly if error.to_string().contains("for writing once") => NOT_RECOVERED,
             ErrorKind::ReadOnly => READ_ONLY,
             ErrorKind::NoSpace => NO_SPACE,
             ErrorKind::Corrupt => DAMAGE,

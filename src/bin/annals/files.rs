@@ -1,4 +1,4 @@
-//! `annals dump`, `verify` and `repair`: what is in the files, and what of it is damaged.
+//! `annals dump`, `verify`, `recover` and `repair`: what is in the files, and what is damaged.
 
 use super::DataDirectory;
 use super::consume::same_topic;
@@ -343,6 +343,15 @@ fn find_damage(
         }
     });
     verified.add(OFFSETS_TOPIC, None, found)
+}
+
+/// Opening the broker for writing replays its journal.
+pub fn recover(data: &DataDirectory) -> Outcome {
+    data.change(|broker| match broker.health().last_error {
+        // The broker opens even if some partitions could not get their records.
+        Some(failure) => Err(failure.error.into()),
+        None => Ok(()),
+    })
 }
 
 /// The result of `repair`.

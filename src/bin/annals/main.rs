@@ -93,6 +93,11 @@ enum Command {
     Verify(files::VerifyOptions),
     /// Copy all good records of a damaged topic or partition to a new place.
     Repair(files::RepairOptions),
+    /// Put the records back that a power cut has left in the journal, as the next writer would.
+    #[command(after_help = "Examples:
+  annals recover
+  annals --dir /mnt/snapshot/data recover")]
+    Recover,
     /// Serve Kafka's clients, show records in a browser, or run a broker of a cluster.
     Serve(serve::Options),
     /// Measure how fast this machine appends and reads.
@@ -158,6 +163,7 @@ fn run(Arguments { data, command, .. }: &Arguments, out: &mut Output) -> Outcome
         Command::Dump(options) => files::dump(options, out),
         Command::Verify(options) => files::verify(options, data, out),
         Command::Repair(options) => files::repair(options, data, out),
+        Command::Recover => files::recover(data),
         Command::Serve(options) => serve::run(options, data, out),
         Command::Bench(options) => bench::run(options, data, out),
         #[cfg(feature = "cluster")]
