@@ -575,8 +575,8 @@ impl Log {
         member.is_some_and(|member| member.sync(self, offset))
     }
 
-    /// Removes the copies of this log's records from the journal. The caller must not hold a lock of
-    /// any log.
+    /// Removes the copies of this log's records from the journal. The caller must not hold a lock
+    /// of any log.
     fn erase_from_journal(&self) -> Result<()> {
         self.journal.get().map_or(Ok(()), journal::Member::erase)
     }

@@ -102,7 +102,8 @@ impl SyncPoint {
     }
 }
 
-/// The batches that one sync of the log's own files brings to the disk. Appends go on while it runs.
+/// The batches that one sync of the log's own files brings to the disk. Appends go on while it
+/// runs.
 pub(super) struct PendingSync<'a> {
     pub(super) log: &'a Log,
     /// The segments that are not complete, in order. There is at least one.
@@ -119,7 +120,8 @@ impl PendingSync<'_> {
         let (log, mark) = (self.log, self.point.mark);
         let active = self.tails.last().expect("a sync has a segment").clone();
         // A mark may stand for a sync of the journal. And a file from an older backup may have a
-        // mark, and still its first name. Only a sync renames it, and `seal_and_close` waits for that.
+        // mark, and still its first name. Only a sync renames it, and `seal_and_close` waits for
+        // that.
         let is_synced = state.synced.is_some_and(|synced| synced.mark == mark)
             && active.synced() == active.durable()
             && self.tails.iter().all(|tail| tail.was_synced());

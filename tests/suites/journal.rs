@@ -125,7 +125,11 @@ fn a_flush_of_100_partitions_takes_at_most_two_syncs() -> Result<()> {
     assert_eq!(bench.syncs_of(flush)?, 2);
     assert_eq!(bench.syncs_of(flush)?, 1);
     // The background work of the partitions does not sync their files.
-    assert_eq!(bench.syncs_of(|| Ok(bench.pass(2)))?, 0);
+    let pass = || {
+        bench.pass(2);
+        Ok(())
+    };
+    assert_eq!(bench.syncs_of(pass)?, 0);
     assert_eq!(bench.syncs_of(flush)?, 1);
     assert_eq!(
         counts_after_restart(&bench.disk.after_power_cut())?,
@@ -278,7 +282,10 @@ fn erased_records_leave_the_journal() -> Result<()> {
         |_, log| log.delete_records(2).map(drop),
         |bench, _| bench.broker.delete_topic("t"),
         // `compaction_lag_max`
-        |bench, _| Ok(bench.pass(5)),
+        |bench, _| {
+            bench.pass(5);
+            Ok(())
+        },
     ];
     for (index, erase) in ways.into_iter().enumerate() {
         let topic = TopicOptions::new().compaction(Compaction::ByKey(Duration::from_secs(60)));

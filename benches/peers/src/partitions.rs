@@ -43,8 +43,8 @@ trait Store: Sync + Sized {
     /// Stores records that survive a power cut when this returns.
     fn store(&self, records: &[Numbered]) -> Result<()>;
 
-    /// Reads the values of a partition, from the record with the number `from` on. That is only more
-    /// than 0 if there is one partition and one writer.
+    /// Reads the values of a partition, from the record with the number `from` on. That is only
+    /// more than 0 if there is one partition and one writer.
     fn read(&self, partition: u32, from: u64, visit: &mut dyn FnMut(&[u8])) -> Result<()>;
 
     /// Calls `visit` for each of the first `count` records as soon as it is durable. A store that
@@ -138,7 +138,8 @@ fn spread(store: &impl Store, partitions: u32, threads: u64, count: u64) -> Resu
     Ok(rate)
 }
 
-/// The median of the microseconds from the start of a durable append until another thread has read it.
+/// The median of the microseconds from the start of a durable append until another thread has read
+/// it.
 fn deliver(store: &impl Store, count: u64) -> Result<f64> {
     let ((say_stored, stored), (say_read, read)) = (mpsc::channel(), mpsc::channel());
     let mut times = std::thread::scope(|scope| -> Result<_> {
@@ -310,8 +311,8 @@ impl Store for Sqlite {
     }
 }
 
-/// The limit: a write to the file of each partition, and one sync of a journal for all that wait. It
-/// never syncs the files of the partitions.
+/// The limit: a write to the file of each partition, and one sync of a journal for all that wait.
+/// It never syncs the files of the partitions.
 struct Loop {
     /// Each file with the position of its end.
     files: Vec<(File, AtomicU64)>,

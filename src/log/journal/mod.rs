@@ -6,8 +6,9 @@
 //! many new bytes, sync their own files. So do all logs if the journal cannot be written.
 //!
 //! One rule keeps the journal out of the rest of the code: **a log is only recovered after its
-//! entries were replayed**. So recovery, and the marks in the file `state`, need not tell which sync
-//! has made a record durable. Whatever else relies on a segment being on the disk syncs it first.
+//! entries were replayed**. So recovery, and the marks in the file `state`, need not tell which
+//! sync has made a record durable. Whatever else relies on a segment being on the disk syncs it
+//! first.
 //!
 //! | part | file |
 //! |---|---|
@@ -46,7 +47,8 @@ const EARLY_WRITE_MAX: u64 = 8 << 20;
 pub(crate) struct Journal {
     pub(crate) store: Arc<Store>,
     /// The logs with records that are not durable, including those whose own sync is running. A log
-    /// that the journal cannot take is left out until its next sync, or until a thread waits for it.
+    /// that the journal cannot take is left out until its next sync, or until a thread waits for
+    /// it.
     dirty: Mutex<BTreeMap<PartitionKey, Weak<Log>>>,
     queue: Mutex<Queue>,
 }
@@ -74,7 +76,8 @@ impl Waiter {
     }
 }
 
-/// The right to write the next group. Its drop wakes the waiters that are done, and the next leader.
+/// The right to write the next group. Its drop wakes the waiters that are done, and the next
+/// leader.
 struct Leadership<'a>(&'a Journal);
 
 impl Drop for Leadership<'_> {
@@ -94,8 +97,8 @@ impl Drop for Leadership<'_> {
 pub(crate) struct Member {
     journal: Arc<Journal>,
     key: PartitionKey,
-    /// The bytes that went to the journal since a caller last waited for the log, or since it synced
-    /// its own file. This keeps a busy log that nobody waits for from being written twice.
+    /// The bytes that went to the journal since a caller last waited for the log, or since it
+    /// synced its own file. This keeps a busy log that nobody waits for from being written twice.
     unawaited_len: AtomicU32,
 }
 
@@ -278,8 +281,8 @@ impl Member {
         self.journal.dirty.lock().remove(&self.key);
     }
 
-    /// The first append after a sync has begun enlists the log after it has moved the end. So either
-    /// that end is seen here, or the log is enlisted again.
+    /// The first append after a sync has begun enlists the log after it has moved the end. So
+    /// either that end is seen here, or the log is enlisted again.
     fn leave_if_durable(&self, log: &Log) {
         let mut dirty = self.journal.dirty.lock();
         if log.bounds.durable() >= log.bounds.end() {

@@ -152,8 +152,8 @@ impl Store {
         Ok(store)
     }
 
-    /// Writes the entries that a partition still needs into its `directory`, and syncs them. This has
-    /// to succeed before the partition is recovered. No other thread may sync it meanwhile.
+    /// Writes the entries that a partition still needs into its `directory`, and syncs them. This
+    /// has to succeed before the partition is recovered. No other thread may sync it meanwhile.
     pub(crate) fn replay(&self, key: &PartitionKey, directory: &Arc<dyn Directory>) -> Result<()> {
         let is_needed = |need: &Need| !matches!(need, Need::Synced);
         let names = self.names_where(|facts| facts.partitions.get(key).is_some_and(is_needed));
