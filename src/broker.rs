@@ -16,6 +16,8 @@ mod journal;
 mod replicated;
 mod retention;
 mod safeguards;
+mod transaction_log;
+mod transactions;
 
 #[cfg(feature = "cluster")]
 pub(crate) use backend::{Alteration, Leadership};
@@ -23,6 +25,9 @@ pub(crate) use backend::{Backend, Leaders};
 pub(crate) use replicated::Peers;
 #[cfg(feature = "cluster")]
 pub(crate) use replicated::{CLUSTER_DIRECTORY, WeakBroker};
+#[cfg(feature = "cluster")]
+pub(crate) use transaction_log::read_transactions;
+pub(crate) use transaction_log::{TRANSACTIONS_TOPIC, decode_transaction};
 
 use crate::clock::Clock;
 use crate::coordinator::TopicFacts;
@@ -49,6 +54,7 @@ use replicated::ViewedCluster;
 use retention::{Sweep, UnreadRecords};
 use safeguards::{Safeguards, refuse_internal};
 use std::collections::BTreeMap;
+use transactions::LocalTransactions;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -244,7 +250,9 @@ impl BrokerOptions {
         let mut failures = Vec::new();
         // The creation or the deletion of a topic may have been interrupted. If cleaning up fails,
         // the next start tries it again.
-        for name in directory.names()? {
+        let names = directory.names()?;
+        let has_transactions = names.iter().any(|name| name == TRANSACTIONS_TOPIC);
+        for name in names {
             if name.starts_with(UNNAMED) {
                 failures.extend(directory.remove_directory(&name).err());
             } else if let Some(topic) = deletion::noted_topic(&name) {
@@ -254,6 +262,9 @@ impl BrokerOptions {
         let broker = self.open_with(directory, Some(lock))?;
         for error in failures {
             broker.monitor().failed_once(Activity::Deletion, &error);
+        }
+        if has_transactions && !broker.is_replicated() {
+            broker.recover_transactions();
         }
         broker.monitor().send_events();
         Ok(broker)
@@ -304,6 +315,7 @@ impl BrokerOptions {
         let retention = self.offsets_retention.unwrap_or(Duration::MAX);
         let inner = Arc::new_cyclic(|this| Inner {
             sweep: Sweep::new(this.clone()),
+            transactions: LocalTransactions::new(this.clone()),
             directory,
             groups: Groups::new(
                 this.clone(),
@@ -428,6 +440,7 @@ struct Inner {
     is_retry_due: AtomicBool,
     groups: Arc<Groups>,
     sweep: Arc<Sweep>,
+    transactions: Arc<LocalTransactions>,
     topology: Topology,
     /// 1 when the broker is closed. Changed under the lock of `topics`.
     closed: Watermark,

@@ -102,6 +102,12 @@ pub(crate) enum Reason {
     OutOfOrderSequence,
     /// A batch does not belong to the transaction that is open, or there is none.
     InvalidTransactionState,
+    /// The last transaction of a transactional id is not finished yet.
+    ConcurrentTransaction,
+    /// A transactional id is unknown, or has another producer id.
+    UnknownTransactionalProducer,
+    /// The timeout of a transaction is outside its bounds.
+    InvalidTransactionTimeout,
 }
 
 /// What the caller can do about an [`Error`].
@@ -168,7 +174,7 @@ pub enum ErrorKind {
     /// Its directory comes from a backup, or has files of another cluster. Replace the broker by
     /// one with an empty directory.
     Diverged,
-    /// The member has lost its partition to another member of its group.
+    /// Another member has taken the partition, or another producer the transactional id.
     Fenced,
     /// The producer's records have waited too long for the disk.
     BufferFull,

@@ -77,6 +77,7 @@
 //! - [`ProducerOptions`]: linger, batches, partitioners. [`Receipt`]: when a record is stored.
 //! - [`ConsumerOptions`]: groups, where to begin, how much a poll returns. [`Assignor`]: which
 //!   member gets which partition.
+//! - [`Transaction`]: records for several partitions and a consumer's offsets, all or nothing.
 //! - [`Compaction`] and [`Table`]: topics that keep the last value of each key, and such a topic in
 //!   memory.
 //! - [`Durability`]: what a record survives.
@@ -108,6 +109,7 @@
 //!     cluster                 several brokers that share partitions and their replicas
 //!     backup                  a consistent copy of a running broker
 //!     streams                 functions that are called for each record, with their states
+//!     transaction             records and offsets that are stored together, or not at all
 //!     producer  consumer      the handles that users hold
 //!     table                   the last value of each key, in memory
 //!     broker                  a directory of topics, the groups, the background threads
@@ -179,6 +181,7 @@ mod table;
 mod tests;
 mod topic;
 mod topology;
+mod transaction;
 mod typed;
 mod wait;
 
@@ -204,6 +207,7 @@ pub use segment::Damage;
 pub use settings::{Compaction, FlatOptions, Retention, TopicOptions};
 pub use table::Table;
 pub use topic::Topic;
+pub use transaction::{Transaction, TransactionOptions, TransactionalProducer};
 pub use typed::{Format, Json, TypedTopic};
 
 /// The file formats of annals.

@@ -262,7 +262,7 @@ impl Partitioner {
 
     /// `None`: any partition will do.
     #[inline(always)]
-    fn partition_of(&self, topic: &Topic, record: &Record<'_>) -> Option<u32> {
+    pub(crate) fn partition_of(&self, topic: &Topic, record: &Record<'_>) -> Option<u32> {
         match (self, record.key) {
             (Self::Custom(rule), _) => rule(topic, record),
             (Self::Murmur2, Some(key)) => Some(topic.partition_for_key(key)),

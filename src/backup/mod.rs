@@ -9,28 +9,34 @@
 //!    (see [`cut`]), and stages them.
 //! 4. It installs what is staged. Only during this step the directory cannot be opened.
 //!
+//! If the broker has transactions, the offsets and the partitions with producer ids are a part of
+//! step 3 (see [`transactions`]), which then comes before step 2.
+//!
 //! If a change of the source spoils a step, the step is repeated.
 
 mod cut;
 mod snapshot;
 mod target;
+mod transactions;
 
-use crate::broker::{Broker, UNFINISHED_BACKUP};
+use crate::broker::{Broker, TRANSACTIONS_TOPIC, UNFINISHED_BACKUP};
 use crate::disk::{Directory, RealDirectory};
 use crate::error::unless;
 use crate::group::OFFSETS_TOPIC;
 use crate::log::journal::FileName;
+use crate::log::state::StateFile;
 use crate::record::TopicPartition;
 use crate::schedule::{self, Maintenance};
 use crate::settings::TopicOptions;
 use crate::topic::{self, UNNAMED, check_name};
 use crate::topology::{DEFINITIONS_TOPIC, Definition, checkpoints_topic};
 use crate::{Error, ErrorKind, Result};
-use snapshot::Snapshot;
+use snapshot::{Part, Snapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use target::PartitionCopy;
+use transactions::Moment;
 
 /// The file that marks a directory as a backup. It has the [`Ends`] as JSON.
 const MANIFEST: &str = "~backup";
@@ -67,8 +73,9 @@ impl Broker {
     ///
     /// The backup has all topics with their settings, all records and commits that were stored when
     /// this call began, and the states of all processes. No commit or checkpoint is ahead of its
-    /// input, and a restored process neither loses nor repeats results. Otherwise partitions end at
-    /// different moments. Each batch is verified as it is copied. The backup survives a power cut
+    /// input, and a restored process neither loses nor repeats results. A transaction is in
+    /// the backup completely or not at all. Otherwise partitions end at different moments.
+    /// Each batch is verified as it is copied. The backup survives a power cut
     /// when this returns.
     ///
     /// If `path` has an earlier backup, only what is new is copied, and what the broker has deleted
@@ -77,7 +84,7 @@ impl Broker {
     /// opened until a later call has succeeded. To always have a backup, take turns with two
     /// directories.
     ///
-    /// For a moment, this keeps a file open for each partition that a process uses.
+    /// For a moment, this keeps a file open for each partition that processes or transactions use.
     ///
     /// ```
     /// use annals::{Broker, Record, TopicOptions};
@@ -269,14 +276,26 @@ impl Backup {
 
     fn stage(&mut self) -> Result<()> {
         self.staged.clear();
-        self.stage_alone(OFFSETS_TOPIC)?;
+        let transactional = self.topics_of_transactions()?;
+        if transactional.is_empty() {
+            self.stage_alone(OFFSETS_TOPIC)?;
+        }
         let processes = self.topics_of_processes()?;
+        if !transactional.is_empty() {
+            retry(|| self.stage_together(&processes.topics, &transactional))?;
+        }
         for name in self.source.names()? {
-            if name != OFFSETS_TOPIC && !processes.topics.contains(&name) {
+            let is_together = processes.topics.contains(&name) || transactional.contains(&name);
+            if name != OFFSETS_TOPIC && !is_together {
                 self.stage_alone(&name)?;
             }
         }
-        retry(|| self.stage_together(&processes.topics))?;
+        if transactional.is_empty() {
+            retry(|| self.stage_together(&processes.topics, &transactional))?;
+        }
+        if !self.topics_of_transactions()?.is_subset(&transactional) {
+            return Err(changed("a topic has got its first transaction"));
+        }
         if self.topics_of_processes()? != processes {
             return Err(changed("a process was created or changed"));
         }
@@ -324,8 +343,13 @@ impl Backup {
         })
     }
 
-    /// Stages topics so that the processes which use them can go on.
-    fn stage_together(&mut self, names: &BTreeSet<String>) -> Result<()> {
+    /// Stages topics so that their processes can go on, and their transactions are whole.
+    fn stage_together(
+        &mut self,
+        of_processes: &BTreeSet<String>,
+        of_transactions: &BTreeSet<String>,
+    ) -> Result<()> {
+        let names = &(of_processes | of_transactions);
         let mut topics = BTreeMap::new();
         let mut partitions = Vec::new();
         for name in names {
@@ -343,6 +367,8 @@ impl Backup {
         }
         partitions.sort_by_key(|(id, ..)| !cut::is_changelog(id));
 
+        let directories = partitions.iter().map(|(id, _, it)| (id, it));
+        let mut moment = Moment::find(directories.collect())?;
         let mut first_visits = Vec::new();
         for (id, _, directory) in &partitions {
             let first = Snapshot::describe(directory).map_err(|it| it.at(id))?;
@@ -351,10 +377,14 @@ impl Backup {
         let mut logs = BTreeMap::new();
         for ((id, topic_id, directory), (state, before)) in partitions.iter().zip(first_visits) {
             let copy = self.partition_copy(id, *topic_id);
-            let snapshot = Snapshot::take(directory, |part| {
-                cut::is_changelog(id) || part.offsets.end > before.end || !copy.has(state, part)
-            });
-            let snapshot = snapshot.map_err(|it| it.at(id))?;
+            let floor = moment.floor(id).unwrap_or(before.end);
+            let is_needed = |part: &Part| {
+                cut::is_changelog(id) || part.offsets.end > floor || !copy.has(state, part)
+            };
+            let snapshot = match moment.take_snapshot(id) {
+                Some(snapshot) => snapshot,
+                None => Snapshot::take(directory, is_needed).map_err(|it| it.at(id))?,
+            };
             if snapshot.state.truncations != state.truncations {
                 return Err(changed("a log was truncated"));
             }
@@ -364,7 +394,19 @@ impl Backup {
             ensure_unchanged(&*self.source, name, topics.get(name))?;
         }
 
+        for (id, log) in &mut logs {
+            let end = moment.end(id, &log.snapshot).map_err(|it| it.at(id))?;
+            // A process may have read what would be left out.
+            if end < log.snapshot.end() && of_processes.contains(&*id.topic) {
+                return Err(changed("a transaction has written to a topic of a process"));
+            }
+            log.snapshot.cut(end)?;
+        }
+        let (mut logs, mut others): (BTreeMap<_, _>, BTreeMap<_, _>) = logs
+            .into_iter()
+            .partition(|(id, _)| of_processes.contains(&*id.topic));
         cut::make_consistent(&mut logs)?;
+        logs.append(&mut others);
         for (id, topic_id, _) in &partitions {
             let log = logs.remove(id).expect("each partition has a snapshot");
             let staged = self.partition_copy(id, *topic_id).stage(&log.snapshot);
@@ -377,6 +419,28 @@ impl Backup {
     fn partition_copy(&mut self, id: &TopicPartition, topic_id: u128) -> &mut PartitionCopy {
         let copy = self.copies.get_mut(&(id.topic.to_string(), topic_id));
         &mut copy.expect("`copy_of` has made it").partitions[id.partition as usize]
+    }
+
+    /// The topics that transactions may have changed. It is empty if there never was one.
+    fn topics_of_transactions(&self) -> Result<BTreeSet<String>> {
+        let names = self.source.names()?;
+        if !names.iter().any(|name| name == TRANSACTIONS_TOPIC) {
+            return Ok(BTreeSet::new());
+        }
+        let mut topics = BTreeSet::from([TRANSACTIONS_TOPIC.into(), OFFSETS_TOPIC.into()]);
+        for name in names {
+            let Some(topic) = find_topic(&*self.source, &name)? else {
+                continue;
+            };
+            for number in 0..topic.options.partitions {
+                let state = StateFile::read(topic.partition(number)?)?.get();
+                if state.has_producers {
+                    topics.insert(name);
+                    break;
+                }
+            }
+        }
+        Ok(topics)
     }
 
     fn topics_of_processes(&self) -> Result<ProcessTopics> {

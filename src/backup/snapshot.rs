@@ -8,7 +8,7 @@ use crate::Result;
 use crate::disk::{Directory, File};
 use crate::log::Plan;
 use crate::log::state::{State, StateFile, Synced};
-use crate::record::{RecordRef, TopicPartition};
+use crate::record::{BatchRef, RecordRef, TopicPartition};
 use crate::segment::{Frames, HEADER_LEN, Name, Segment};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -225,6 +225,31 @@ impl Snapshot {
         from: u64,
         mut visit: impl FnMut(u64, RecordRef<'_>) -> Result<()>,
     ) -> Result<()> {
+        self.visit_frames(from, |frames| {
+            let batch_start = frames.batch().base_offset();
+            let records = frames.decode(id)?;
+            let mut wanted = records.iter().filter(|record| record.offset() >= from);
+            wanted.try_for_each(|record| visit(batch_start, record))
+        })
+    }
+
+    /// Calls `visit` for each batch, from the one that holds `from` on.
+    pub(super) fn read_batches(
+        &self,
+        from: u64,
+        mut visit: impl FnMut(BatchRef<'_>),
+    ) -> Result<()> {
+        self.visit_frames(from, |frames| {
+            visit(frames.batch());
+            Ok(())
+        })
+    }
+
+    fn visit_frames(
+        &self,
+        from: u64,
+        mut visit: impl FnMut(&mut Frames) -> Result<()>,
+    ) -> Result<()> {
         for part in self.parts.iter().filter(|part| part.offsets.end > from) {
             let segment = &part.open()?.segment;
             let mut frames = Frames::new(segment.position_of(from)?);
@@ -234,13 +259,8 @@ impl Snapshot {
                     return Err(frames.damage(segment, next_offset).into());
                 }
                 next_offset = frames.batch().next_offset();
-                if next_offset <= from {
-                    continue;
-                }
-                let batch_start = frames.batch().base_offset();
-                let records = frames.decode(id)?;
-                for record in records.iter().filter(|record| record.offset() >= from) {
-                    visit(batch_start, record)?;
+                if next_offset > from {
+                    visit(&mut frames)?;
                 }
             }
         }

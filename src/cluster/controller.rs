@@ -15,7 +15,7 @@ use crate::cluster::shards::Shards;
 use crate::cluster::state::shard::PartitionState;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{BrokerInfo, Types, on_disk};
-use crate::coordinator::{self, SessionTimers};
+use crate::coordinator::{self, SessionTimers, TransactionTimers};
 use crate::replication::{CATALOG, Command, Detached};
 use crate::{Error, ErrorKind, Result};
 use openraft::ChangeMembers;
@@ -38,6 +38,7 @@ struct GroupTimers {
     /// Since when this broker has led with a majority.
     since: InstantOf<Types>,
     sessions: SessionTimers,
+    transactions: TransactionTimers,
 }
 
 impl GroupTimers {
@@ -45,6 +46,7 @@ impl GroupTimers {
         Self {
             since: Types::now(),
             sessions: SessionTimers::default(),
+            transactions: TransactionTimers::default(),
         }
     }
 }
@@ -395,6 +397,7 @@ impl Controller {
                     "expire members",
                     self.expire_members(&shard, &mut timers).await,
                 );
+                report("end transactions", self.end_transactions(&mut timers));
                 report("place the shards", self.place_shards().await);
                 report("expire offsets", self.age_groups(&mut aged_at));
             } else if Types::now() >= next_maintenance {
@@ -453,6 +456,30 @@ impl Controller {
             let proposals = self.context.proposals(CATALOG);
             proposals.submit(command, Arc::new(Detached))
         })
+    }
+
+    /// Ends the transactions that their producers have not ended in time, and forgets idle ids.
+    ///
+    /// The commands need no leader epoch: they name a transaction whose time really is over.
+    fn end_transactions(&self, timers: &mut GroupTimers) -> Result<()> {
+        let broker = self.context.broker.upgrade()?;
+        let (now, time_of_day) = (Types::now() - timers.since, broker.clock().timestamp());
+        let timers = &mut timers.transactions;
+        let (overdue, expiry) = broker.read_transactions(|all| {
+            let overdue = timers.take_overdue(all, now);
+            (overdue, timers.take_expiry(all, now, time_of_day))
+        })?;
+        for (id, key) in overdue {
+            let (broker, tasks) = (broker.clone(), self.context.tasks.clone());
+            self.context.spawn(async move {
+                let ended = broker.end_overdue_transaction(&id, key).await;
+                tasks.report(CATALOG, "end a transaction", ended);
+            });
+        }
+        if let Some(command) = expiry {
+            broker.groups_here().submit_transaction(command)?;
+        }
+        Ok(())
     }
 
     /// Adds the elapsed time to the age of groups without members, so that their offsets expire.

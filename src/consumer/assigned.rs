@@ -147,6 +147,14 @@ impl Assigned {
         }
         self.isolation = options.isolation;
         let topic = options.broker.find_topic(&self.partition.topic)?;
+        if let (None, Some(group)) = (self.start, group) {
+            // If the last owner's transaction is committed, this consumer has to begin behind it.
+            let (broker, waker) = (&options.broker, self.signal.clone().into());
+            if !broker.poll_stable_offset(&group.name, &self.partition, &waker)? {
+                self.is_idle = true;
+                return Ok(());
+            }
+        }
         let commit = group.and_then(|group| group.last_commit(&self.partition, topic.id()));
         let committed = commit.as_ref().map(|commit| commit.offset.offset);
         // The program sees this position if the partition cannot be opened now.

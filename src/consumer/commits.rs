@@ -65,13 +65,13 @@ impl Consumer {
     #[doc(alias = "commitSync")]
     #[doc(alias = "commitAsync")]
     pub fn commit(&self) -> Receipt<()> {
-        let open = self
-            .partitions
-            .iter()
-            .filter(|assigned| assigned.log.is_some());
-        self.commit_offsets(
-            open.map(|assigned| (assigned.partition.clone(), assigned.finished_end())),
-        )
+        self.commit_offsets(self.finished_ends())
+    }
+
+    /// The offsets that [`Consumer::commit`] commits.
+    pub(crate) fn finished_ends(&self) -> impl Iterator<Item = (TopicPartition, u64)> {
+        let open = self.partitions.iter().filter(|it| it.log.is_some());
+        open.map(|assigned| (assigned.partition.clone(), assigned.finished_end()))
     }
 
     /// Commits one record and all before it in its partition.
@@ -138,6 +138,43 @@ impl Consumer {
         kind: CommitKind,
         offsets: Vec<(TopicPartition, CommittedOffset)>,
     ) -> Result<Accepted> {
+        let (commit, records) = self.build_commit(kind, offsets)?;
+        if commit.entries.is_empty() {
+            return Ok(Accepted::Applied(Ok(Receipt::done(Ok(())))));
+        }
+        let entries = commit.entries.clone();
+        // Threads may share the consumer. The lock keeps `last` in the order of the commits.
+        let mut last = self.commits.last.lock();
+        let accepted = self.group()?.commit(commit, records)?;
+        if let Accepted::InFlight(pending) = &accepted {
+            for entry in entries {
+                last.insert(entry.partition, (entry.committed, pending.clone()));
+            }
+        }
+        Ok(accepted)
+    }
+
+    /// Like [`Consumer::build_commit`], for a commit that a transaction submits.
+    pub(crate) fn commit_for_transaction(
+        &self,
+        offsets: Vec<(TopicPartition, CommittedOffset)>,
+    ) -> Result<(Commit, BTreeMap<TopicPartition, LogRecords>)> {
+        if self.options.auto_commit_every.is_some() {
+            bail!(
+                InvalidInput,
+                "the consumer commits automatically, so an aborted transaction would lose records: \
+                 build it without `auto_commit_every`"
+            );
+        }
+        self.build_commit(CommitKind::Explicit, offsets)
+    }
+
+    /// Returns a commit and the records before its offsets, if the consumer may make it.
+    fn build_commit(
+        &self,
+        kind: CommitKind,
+        offsets: Vec<(TopicPartition, CommittedOffset)>,
+    ) -> Result<(Commit, BTreeMap<TopicPartition, LogRecords>)> {
         self.options.broker.check()?;
         let group = self.group()?;
         let mut entries = Vec::with_capacity(offsets.len());
@@ -152,11 +189,10 @@ impl Consumer {
                 committed,
             });
         }
-        if entries.is_empty() {
-            return Ok(Accepted::Applied(Ok(Receipt::done(Ok(())))));
+        if !entries.is_empty() {
+            // Otherwise the offsets would count in this process, and could never be stored.
+            self.options.broker.check_writable()?;
         }
-        // Otherwise the offsets would count in this process, and could never be stored.
-        self.options.broker.check_writable()?;
         if let Some(member) = self.member.as_ref().filter(|_| kind != CommitKind::Start) {
             let owned = entries.iter();
             let owned = owned.filter_map(|entry| Some((&entry.partition, entry.ownership?)));
@@ -166,17 +202,9 @@ impl Consumer {
             group: group.name.clone(),
             member: self.member.as_ref().map(|member| member.id()),
             kind,
-            entries: entries.clone(),
+            entries,
         };
-        // Threads may share the consumer. The lock keeps `last` in the order of the commits.
-        let mut last = self.commits.last.lock();
-        let accepted = group.commit(commit, records)?;
-        if let Accepted::InFlight(pending) = &accepted {
-            for entry in entries {
-                last.insert(entry.partition, (entry.committed, pending.clone()));
-            }
-        }
-        Ok(accepted)
+        Ok((commit, records))
     }
 
     /// Checks a new offset. Returns what has to be stored, and the records before the offset.

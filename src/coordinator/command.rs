@@ -4,6 +4,7 @@
 //! So each command is harmless when it is repeated, or names the state that its sender has seen.
 
 use super::offsets::Committed;
+use super::transactions::TransactionCommand;
 use crate::record::TopicPartition;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +34,8 @@ pub(crate) enum Command {
     },
     /// Commits offsets.
     Commit(Commit),
+    /// Changes the transactions.
+    Transaction(TransactionCommand),
     /// Deletes the offsets of a group without members.
     DeleteGroup { group: Arc<str> },
     /// Lets all members leave that run in this process, or in an earlier one of its node.

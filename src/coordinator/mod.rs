@@ -1,5 +1,7 @@
 //! The rules of consumer groups: who is a member, who owns a partition, and who may commit.
 //!
+//! It also has the rules of [`transactions`], because those commit the offsets of groups.
+//!
 //! The [`Coordinator`] is plain data, which changes only by [`Command`]s and by changes of topics.
 //! It has no lock, no clock and no files. A broker that works alone applies each command at once.
 //! In a cluster the catalog orders the commands, and each broker applies all of them.
@@ -16,6 +18,7 @@
 mod command;
 mod members;
 mod offsets;
+mod transactions;
 
 pub(crate) use command::{
     Action, Command, Commit, CommitEntry, CommitKind, Host, MemberId, Ownership, Profile,
@@ -24,6 +27,10 @@ pub(crate) use command::{
 pub(crate) use members::{Members, Presence, replaced};
 pub use offsets::CommittedOffset;
 pub(crate) use offsets::{Committed, GroupOffsets, Millis, Offsets, to_millis};
+pub(crate) use transactions::{
+    Init, Origin, ProducerEpoch, Status, Transaction, TransactionAction, TransactionCommand,
+    TransactionKey, TransactionTimers, Transactions, replaced_producer,
+};
 
 use crate::record::TopicPartition;
 use crate::{Error, ErrorKind, Result};
@@ -51,7 +58,7 @@ pub(crate) struct TopicFacts {
 /// Looks up a topic by its name. `None` means that it does not exist.
 pub(crate) type FactsOf<'a> = &'a dyn Fn(&str) -> Option<TopicFacts>;
 
-/// The members and the committed offsets of all groups.
+/// The members and the committed offsets of all groups, and the transactions.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Coordinator {
     /// Only the groups that have members.
@@ -60,6 +67,8 @@ pub(crate) struct Coordinator {
     /// member starts here, so that no epoch of a group comes twice.
     epoch_floor: u64,
     offsets: Offsets,
+    #[serde(default)]
+    transactions: Transactions,
     /// What has happened since [`Coordinator::take_events`], each with the name of its group.
     #[serde(skip)]
     events: Vec<(Arc<str>, Event)>,
@@ -102,6 +111,8 @@ pub(crate) enum Event {
     Forgotten,
     /// The offsets of the group have expired.
     Expired,
+    /// A transactional id has changed. It stands in place of the group's name.
+    Transaction,
 }
 
 impl Event {
@@ -173,6 +184,7 @@ impl Coordinator {
                 targets,
             } => self.change_members(group, now, |it| it.assign(*epoch, targets)),
             Command::Commit(commit) => self.commit(commit, facts_of, now),
+            Command::Transaction(command) => self.apply_to_transactions(command, facts_of, now),
             Command::DeleteGroup { group } => {
                 self.ensure_no_members(group)?;
                 if !self.offsets.remove_group(group, &mut self.events) {
@@ -188,6 +200,17 @@ impl Coordinator {
     }
 
     fn commit(&mut self, commit: &Commit, facts_of: FactsOf<'_>, now: Millis) -> Result<()> {
+        let group = &commit.group;
+        for entry in self.accepted_entries(commit, facts_of)? {
+            self.offsets
+                .insert(group, entry.partition, entry.committed, &mut self.events);
+        }
+        self.renew(group, now);
+        Ok(())
+    }
+
+    /// Checks a commit, and returns the entries that count.
+    fn accepted_entries(&self, commit: &Commit, facts_of: FactsOf<'_>) -> Result<Vec<CommitEntry>> {
         let group = &commit.group;
         ensure_group_name(group)?;
         if commit.member.is_none() {
@@ -209,12 +232,7 @@ impl Coordinator {
                 (Err(error), _) => return Err(error),
             }
         }
-        for entry in accepted {
-            self.offsets
-                .insert(group, entry.partition, entry.committed, &mut self.events);
-        }
-        self.renew(group, now);
-        Ok(())
+        Ok(accepted)
     }
 
     /// Fails unless the sender of a commit may set the offset of one partition.

@@ -23,6 +23,7 @@ mod member;
 mod store;
 #[cfg(test)]
 mod tests;
+mod transactions;
 
 pub use assign::Assignor;
 pub use description::{GroupDescription, GroupPartition, GroupState, MemberDescription};
@@ -49,6 +50,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 use std::time::Duration;
 use store::{Key, OffsetLog};
+use transactions::TransactionWatch;
 
 /// What the groups need of their broker.
 pub(crate) trait Topics: Send + Sync {
@@ -78,6 +80,7 @@ pub(crate) struct Groups {
     /// The groups that consumers in this process use.
     in_use: Mutex<BTreeMap<Arc<str>, Weak<Group>>>,
     sessions: Mutex<Sessions>,
+    transactions: Mutex<TransactionWatch>,
 }
 
 /// The timers of static members, if the broker works alone.
@@ -136,6 +139,7 @@ impl Groups {
             member_count: AtomicU64::new(0),
             in_use: Mutex::default(),
             sessions: Mutex::default(),
+            transactions: Mutex::default(),
         })
     }
 
@@ -265,6 +269,7 @@ impl Groups {
                 }
             }
             Event::Offset { .. } => {}
+            Event::Transaction => self.note_transaction(name, effects),
             _ => effects.events.push((name, event)),
         }
     }
@@ -490,6 +495,7 @@ impl Groups {
     /// Lets all members look at the coordinator, because a snapshot has replaced it.
     pub(crate) fn notify_all(&self) {
         let mut effects = Effects::default();
+        effects.wakers.append(&mut self.transactions.lock().wakers);
         let groups: Vec<_> = self.in_use.lock().values().cloned().collect();
         for group in groups.iter().filter_map(Weak::upgrade) {
             group.notify_all(&mut effects.wakers);

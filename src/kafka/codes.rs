@@ -37,6 +37,9 @@ pub(crate) const POLICY_VIOLATION: i16 = 44;
 pub(crate) const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
 pub(crate) const INVALID_PRODUCER_EPOCH: i16 = 47;
 pub(crate) const INVALID_TXN_STATE: i16 = 48;
+pub(crate) const INVALID_PRODUCER_ID_MAPPING: i16 = 49;
+pub(crate) const INVALID_TRANSACTION_TIMEOUT: i16 = 50;
+pub(crate) const CONCURRENT_TRANSACTIONS: i16 = 51;
 pub(crate) const KAFKA_STORAGE_ERROR: i16 = 56;
 pub(crate) const LOG_DIR_NOT_FOUND: i16 = 57;
 pub(crate) const SASL_AUTHENTICATION_FAILED: i16 = 58;
@@ -72,6 +75,9 @@ pub(crate) fn code_of(error: &Error) -> i16 {
         Reason::OldProducerEpoch => INVALID_PRODUCER_EPOCH,
         Reason::OutOfOrderSequence => OUT_OF_ORDER_SEQUENCE_NUMBER,
         Reason::InvalidTransactionState => INVALID_TXN_STATE,
+        Reason::ConcurrentTransaction => CONCURRENT_TRANSACTIONS,
+        Reason::UnknownTransactionalProducer => INVALID_PRODUCER_ID_MAPPING,
+        Reason::InvalidTransactionTimeout => INVALID_TRANSACTION_TIMEOUT,
     }
 }
 

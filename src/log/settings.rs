@@ -23,7 +23,7 @@ pub(crate) fn belongs_to_annals(topic: &str) -> Error {
     error!(
         InvalidInput,
         "the topic {topic} cannot be changed: names that begin with `{INTERNAL_PREFIX}` belong to \
-         annals, for the states of processes. `delete_process` removes those"
+         annals, for transactions and processes. `delete_process` removes those of a process"
     )
     .because(Reason::InvalidName)
 }

@@ -181,7 +181,10 @@ impl Routed {
         condition: Condition,
     ) -> Result<Receipt> {
         let waiting = Waiting::new(self.id.partition, FirstError::default());
-        self.wait_for_room(ROOM_TIMEOUT)?;
+        // A marker is small, and may come from the task that has to make the room.
+        if !batch.batch().is_control() {
+            self.wait_for_room(ROOM_TIMEOUT)?;
+        }
         self.send_sealed(batch, condition, waiting.clone())?;
         Ok(Receipt::pending(waiting, 0))
     }

@@ -11,6 +11,7 @@ const MODULES: &[&str] = &[
     "cluster",
     "backup",
     "streams",
+    "transaction",
     "consumer",
     "producer",
     "table",

@@ -10,7 +10,7 @@
 //! and keeps a [`Digest`] of its entries for replicas to compare. A replica that differs stops with
 //! `Diverged`.
 
-use crate::broker::{Broker, WeakBroker};
+use crate::broker::{Broker, TRANSACTIONS_TOPIC, WeakBroker, read_transactions};
 use crate::cluster::codec::Wire;
 use crate::cluster::command::Proposal;
 use crate::cluster::metadata::Metadata;
@@ -22,6 +22,8 @@ use crate::cluster::state::catalog::{TopicState, parse_settings};
 use crate::cluster::state::shard::PartitionState;
 use crate::cluster::state::{Digest, Session, Snapshot, SnapshotMeta, State};
 use crate::cluster::types::{Entry, LogId, StoredMembers, Types, ensure_level, on_disk};
+use crate::error::unless;
+use crate::partition::Partition;
 use crate::record::{FRAME_LEN, place};
 use crate::replication::{CATALOG, Command, diverged, shard_of};
 use crate::{Error, ErrorKind, Result};
@@ -49,6 +51,14 @@ pub(crate) fn initial_state(broker: &Broker, shard: u32) -> Result<State> {
     if shard == CATALOG {
         let alone = broker.groups_here().coordinator().lock();
         state.catalog.adopt_offsets(&alone);
+    }
+    if shard == CATALOG
+        && let Some(topic) = unless(ErrorKind::NotFound, broker.topic(TRANSACTIONS_TOPIC))?
+    {
+        // The first leader goes on with the unfinished ones.
+        let transactions = read_transactions(&Partition::local(topic.log(0)?))?;
+        let mut coordinator = state.catalog.coordinator.lock();
+        coordinator.replace_transactions(transactions);
     }
     for name in broker.topics()? {
         let topic = broker.topic(&name)?;

@@ -1,0 +1,180 @@
+//! Where partitions have to end, so that a backup has each transaction completely or not at all.
+//!
+//! The backup gets the log of transactions as it is at one [`Moment`]. The snapshots of the
+//! partitions come later, so they have all records of each transaction that is decided by then.
+//! They may also have batches and markers that this log knows nothing of. Each partition ends before
+//! the first of those. Opening the backup then finishes the transactions, as after a power cut.
+
+use super::changed;
+use super::snapshot::Snapshot;
+use crate::Result;
+use crate::broker::{TRANSACTIONS_TOPIC, decode_transaction};
+use crate::coordinator::{Status, Transaction};
+use crate::disk::Directory;
+use crate::group::OFFSETS_TOPIC;
+use crate::record::{Outcome, TopicPartition};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The state of each transactional id.
+type States = BTreeMap<Arc<str>, Transaction>;
+
+/// What is known of the transactions. It is empty for a broker that has none.
+#[derive(Default)]
+pub(super) struct Moment {
+    /// Where each partition ended shortly before the moment. What lies below needs no check.
+    floors: BTreeMap<TopicPartition, u64>,
+    /// By producer id: its state before the floors were noted, and at the moment.
+    before: BTreeMap<i64, Transaction>,
+    producers: BTreeMap<i64, Transaction>,
+    /// Those of the transactions' log and of the committed offsets.
+    snapshots: BTreeMap<TopicPartition, Snapshot>,
+}
+
+impl Moment {
+    /// Chooses the present moment. `directories` has all partitions that transactions use.
+    pub(super) fn find(
+        directories: BTreeMap<&TopicPartition, &Arc<dyn Directory>>,
+    ) -> Result<Self> {
+        let mut moment = Self::default();
+        let log_id = TopicPartition::from((TRANSACTIONS_TOPIC, 0));
+        let offsets_id = TopicPartition::from((OFFSETS_TOPIC, 0));
+        let Some(log_directory) = directories.get(&log_id) else {
+            return Ok(moment);
+        };
+        let take_log = || Snapshot::take(log_directory, |_| true).map_err(|it| it.at(&log_id));
+        let first = take_log()?;
+        for (id, directory) in &directories {
+            if ![&log_id, &offsets_id].contains(id) {
+                let end = Snapshot::describe(directory).map_err(|it| it.at(id))?.end();
+                moment.floors.insert((*id).clone(), end);
+            }
+        }
+
+        // The offsets must have no transaction that the log does not know as committed. So they come
+        // first, and lack the offsets of each transaction that is completed in between.
+        let offsets_from = take_log()?.end();
+        if let Some(directory) = directories.get(&offsets_id) {
+            let offsets = Snapshot::take(directory, |_| true).map_err(|it| it.at(&offsets_id))?;
+            moment.snapshots.insert(offsets_id, offsets);
+        }
+        let log = take_log()?;
+        if log.state.truncations != first.state.truncations {
+            return Err(changed("the log of transactions was truncated"));
+        }
+
+        let mut states = States::new();
+        first.read(&log_id, first.start(), |_, record| {
+            let (id, state) = decode_transaction(&record)?;
+            replace(&mut states, id, state);
+            Ok(())
+        })?;
+        moment.before = by_producer(states.clone());
+        let mut record_count = 0;
+        log.read(&log_id, first.end(), |_, record| {
+            record_count += 1;
+            let (id, state) = decode_transaction(&record)?;
+            let key = state.as_ref().map(Transaction::key);
+            let (producer_id, is_unfinished) = match &state {
+                Some(state) => (Some(state.producer.id), state.is_unfinished()),
+                None => (None, false),
+            };
+            let Some(old) = replace(&mut states, id, state) else {
+                return Ok(());
+            };
+            if producer_id != Some(old.producer.id) {
+                return Err(changed("a transactional id has got another producer id"));
+            }
+            let is_completed = old.status == Status::Ending(Outcome::Committed)
+                && !(is_unfinished && key == Some(old.key()));
+            if is_completed && !old.offsets.is_empty() && record.offset() >= offsets_from {
+                return Err(changed("a transaction has committed offsets"));
+            }
+            Ok(())
+        })?;
+        if first.end() + record_count != log.end() {
+            return Err(changed("the log of transactions was compacted"));
+        }
+        moment.producers = by_producer(states);
+        moment.snapshots.insert(log_id, log);
+        Ok(moment)
+    }
+
+    /// The offset from which [`Moment::end`] reads a partition.
+    pub(super) fn floor(&self, id: &TopicPartition) -> Option<u64> {
+        self.floors.get(id).copied()
+    }
+
+    /// The snapshot of a partition, if it was taken at the moment.
+    pub(super) fn take_snapshot(&mut self, id: &TopicPartition) -> Option<Snapshot> {
+        self.snapshots.remove(id)
+    }
+
+    /// The offset of the first batch or marker that the log of transactions does not account for.
+    /// That one was appended after the moment.
+    pub(super) fn end(&self, id: &TopicPartition, snapshot: &Snapshot) -> Result<u64> {
+        let mut end = snapshot.end();
+        let Some(floor) = self.floor(id) else {
+            return Ok(end);
+        };
+        // By producer id: the first batch that no marker has followed yet.
+        let mut unmarked = BTreeMap::new();
+        // The producers whose last known transaction has its marker here.
+        let mut marked = BTreeSet::new();
+        snapshot.read_batches(floor.max(snapshot.start()), |batch| {
+            let offset = batch.base_offset();
+            let Some(marker) = batch.marker() else {
+                if let Some(producer_id) = batch.transactional_producer() {
+                    unmarked.entry(producer_id).or_insert(offset);
+                }
+                return;
+            };
+            let first = unmarked.remove(&marker.producer_id).unwrap_or(offset);
+            match self.producers.get(&marker.producer_id) {
+                Some(known) if marker.transaction < known.number => return,
+                Some(known) if marker.transaction > known.number => end = end.min(first),
+                Some(known) if known.status != Status::Open => {}
+                Some(known) if known.partitions.contains(id) => end = end.min(offset),
+                _ => end = end.min(first),
+            }
+            marked.insert(marker.producer_id);
+        })?;
+        for (producer_id, first) in unmarked {
+            if marked.contains(&producer_id) || !self.may_be_unfinished(producer_id, id)? {
+                end = end.min(first);
+            }
+        }
+        Ok(end)
+    }
+
+    /// Whether a batch above the floor can belong to a transaction that is unfinished at the moment.
+    fn may_be_unfinished(&self, producer_id: i64, id: &TopicPartition) -> Result<bool> {
+        let known = self.producers.get(&producer_id);
+        let Some(known) = known.filter(|known| known.partitions.contains(id)) else {
+            return Ok(false);
+        };
+        let before = self.before.get(&producer_id);
+        match before
+            .filter(|it| it.key() == known.key())
+            .map(|it| it.status)
+        {
+            // All its batches are below the floor, and its marker may be, too.
+            Some(Status::Ending(Outcome::Committed)) => Ok(false),
+            // The batch may be a late one of this transaction, or the first of the next.
+            Some(Status::Ending(Outcome::Aborted)) => Err(changed("a transaction was aborted")),
+            _ => Ok(true),
+        }
+    }
+}
+
+fn replace(states: &mut States, id: Arc<str>, state: Option<Transaction>) -> Option<Transaction> {
+    match state {
+        Some(state) => states.insert(id, state),
+        None => states.remove(&id),
+    }
+}
+
+fn by_producer(states: States) -> BTreeMap<i64, Transaction> {
+    let states = states.into_values();
+    states.map(|state| (state.producer.id, state)).collect()
+}

@@ -1,0 +1,150 @@
+//! Keeps the coordinator's transactions in a compacted topic, if the broker works alone.
+//!
+//! Each change of a transactional id appends its whole state. The coordinator applies a change
+//! before it is stored, so whoever acts on a state first waits for [`TransactionLog::store`].
+
+use crate::coordinator::{Transaction, Transactions};
+use crate::group::Groups;
+use crate::partition::Partition;
+use crate::receipt::{Appended, Durability, Receipt};
+use crate::record::{Batch, Record, RecordRef};
+use crate::settings::{Compaction, TopicOptions};
+use crate::{Error, ErrorKind, Result};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The topic has one partition, and is created for the first transactional producer.
+pub(crate) const TRANSACTIONS_TOPIC: &str = "__annals.transactions";
+/// The first byte of each value.
+const VERSION: u8 = 1;
+
+pub(super) struct TransactionLog {
+    partition: Partition,
+    /// The end after the last append. If the log was reopened since, it may have lost records.
+    end: Appended,
+    /// The ids whose state the log does not have, because an append has failed.
+    unstored: BTreeSet<Arc<str>>,
+    /// The last record of each id, as long as it may not be durable.
+    unsynced: BTreeMap<Arc<str>, Appended>,
+}
+
+impl TransactionLog {
+    pub(super) fn topic_options() -> TopicOptions {
+        TopicOptions::new()
+            .segment_bytes_max(1 << 20)
+            .compaction(Compaction::ByKey(Duration::from_secs(86_400)))
+    }
+
+    /// Opens the log, and returns what it has.
+    pub(super) fn open(partition: Partition) -> Result<(Self, Transactions)> {
+        reopen_if_failed(&partition)?;
+        let end = partition.all_appended();
+        let transactions = read_transactions(&partition)?;
+        let log = Self {
+            partition,
+            end,
+            unstored: BTreeSet::new(),
+            unsynced: BTreeMap::new(),
+        };
+        Ok((log, transactions))
+    }
+
+    /// Appends all changes. The receipt is done when those of `id` are durable. Without one, they
+    /// are durable already.
+    pub(super) fn store(&mut self, groups: &Groups, id: &str) -> Result<Option<Receipt>> {
+        let partition = &self.partition;
+        self.unstored.extend(groups.take_changed_transactions());
+        reopen_if_failed(partition)?;
+        // Read first, so that the next call notices a loss that comes from now on.
+        let now_appended = partition.all_appended();
+        if partition.has_lost(&self.end) {
+            self.unstored
+                .extend(std::mem::take(&mut self.unsynced).into_keys());
+        }
+        self.end = now_appended;
+        let durable = partition.durable_offset();
+        // A lost record does not become durable when another one takes its offset.
+        self.unsynced
+            .retain(|_, record| record.next_offset > durable || partition.has_lost(record));
+
+        while let Some(changed) = self.unstored.first().cloned() {
+            let value = groups.read_transactions(|all| all.get(&changed).map(encode));
+            let record = value.as_ref().map_or(Record::tombstone(), Record::new);
+            let mut batch = Batch::unlimited();
+            batch.push(&record.key(changed.as_bytes()));
+            let appended = partition.store(&mut batch, None)?;
+            self.end.next_offset = appended.next_offset;
+            self.unstored.remove(&changed);
+            self.unsynced.insert(changed, appended);
+        }
+        let last = self.unsynced.get(id);
+        Ok(last.map(|record| partition.receipt(Durability::Durable, *record)))
+    }
+}
+
+/// The log is internal, so the user cannot be expected to reopen it.
+fn reopen_if_failed(partition: &Partition) -> Result<()> {
+    if partition.has_failed() {
+        partition.reopen()?;
+    }
+    Ok(())
+}
+
+/// Syncs the log, and reads the last state of each id.
+pub(crate) fn read_transactions(partition: &Partition) -> Result<Transactions> {
+    // A process that was killed may have left a decision that a power cut could still take back.
+    partition.wait_durable(&partition.all_appended(), None)?;
+    let mut transactions = Transactions::default();
+    for records in partition.read(partition.log_start_offset()) {
+        for record in &records? {
+            let (id, transaction) = decode_transaction(&record)?;
+            transactions.set(id, transaction);
+        }
+    }
+    Ok(transactions)
+}
+
+fn encode(transaction: &Transaction) -> Vec<u8> {
+    let mut value = vec![VERSION];
+    ciborium::into_writer(transaction, &mut value).expect("a vector takes all bytes");
+    value
+}
+
+/// Decodes a record of the log into an id and its state. A tombstone has no state.
+///
+/// # Errors
+/// `Unsupported` for a later version, and `Corrupt` if the record has another form.
+pub(crate) fn decode_transaction(
+    record: &RecordRef<'_>,
+) -> Result<(Arc<str>, Option<Transaction>)> {
+    let refuse = |kind, problem: &str| {
+        let offset = record.offset();
+        Error::new(
+            kind,
+            format!("{TRANSACTIONS_TOPIC}, offset {offset}: {problem}"),
+        )
+    };
+    let damaged = || {
+        refuse(
+            ErrorKind::Corrupt,
+            "the record is no state of a transaction",
+        )
+    };
+    let id = record.key().and_then(|key| std::str::from_utf8(key).ok());
+    let id = id.ok_or_else(damaged)?.into();
+    if record.is_tombstone() {
+        return Ok((id, None));
+    }
+    match record.value() {
+        [VERSION, state @ ..] => {
+            let state = ciborium::from_reader(state).map_err(|_| damaged())?;
+            Ok((id, Some(state)))
+        }
+        [] => Err(damaged()),
+        _ => Err(refuse(
+            ErrorKind::Unsupported,
+            "a later version of annals has written this record",
+        )),
+    }
+}

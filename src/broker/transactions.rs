@@ -1,0 +1,417 @@
+//! Carries out transactions, for producers in this process and for Kafka's clients.
+//!
+//! The rules are in the coordinator. A transaction ends in five steps, each of which is durable
+//! before the next one begins:
+//!
+//! ```text
+//!     1. its records     the producer waits for them before it asks for a commit
+//!     2. the decision    `End` or `Abort`. From here on, the outcome cannot change
+//!     3. the markers     one in each partition. They share a sync
+//!     4. its offsets     `PublishOffsets`, after a commit
+//!     5. `Complete`
+//! ```
+//!
+//! Steps 3 to 5 can be repeated, also by several threads or brokers at once. The caller who has
+//! made the decision takes them. If that caller fails, the timers take over: those of this module
+//! on a broker that works alone, and those of the catalog's leader in a cluster.
+//!
+//! The functions are `async`, because the task of a cluster must not block. On a broker that works
+//! alone they block instead, so that the calling thread does the syncs itself.
+
+use super::transaction_log::{TRANSACTIONS_TOPIC, TransactionLog};
+use super::{Broker, Inner};
+use crate::coordinator::{
+    Init, Origin, ProducerEpoch, Status, Transaction, TransactionAction, TransactionCommand,
+    TransactionKey, TransactionTimers, Transactions, replaced_producer,
+};
+use crate::error::{Reason, unless};
+use crate::health::Activity;
+use crate::partition::{Condition, Partition};
+use crate::receipt::{Durability, Receipt};
+use crate::record::{Marker, Outcome, SealedBatch, TopicPartition};
+use crate::schedule::Work;
+use crate::topology::Topics;
+use crate::wait::block_on;
+use crate::{ErrorKind, Result};
+use parking_lot::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+use std::time::Duration;
+
+/// How often a new producer ends the transaction of an old one that keeps opening new ones.
+const INIT_ATTEMPTS_MAX: usize = 10;
+/// The pause before the stored transactions are read again after an error.
+const LOAD_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The log and the timers of transactions, if the broker works alone.
+///
+/// The lock order is `log`, `timers`, the coordinator.
+pub(super) struct LocalTransactions {
+    broker: Weak<Inner>,
+    /// `None` until it is needed, and was read.
+    log: Mutex<Option<TransactionLog>>,
+    /// The directory has transactions that the coordinator does not know yet.
+    is_unread: AtomicBool,
+    timers: Mutex<Timers>,
+}
+
+#[derive(Default)]
+struct Timers {
+    deadlines: TransactionTimers,
+    /// The schedule has an entry for this time.
+    planned: Option<Duration>,
+}
+
+impl LocalTransactions {
+    pub(super) fn new(broker: Weak<Inner>) -> Arc<Self> {
+        Arc::new(Self {
+            broker,
+            log: Mutex::default(),
+            is_unread: AtomicBool::new(false),
+            timers: Mutex::default(),
+        })
+    }
+
+    fn plan(self: &Arc<Self>, broker: &Broker, timers: &mut Timers, due: Duration) {
+        if timers.planned.is_none_or(|planned| due < planned) {
+            timers.planned = Some(due);
+            broker.upkeep().add_at(due, Arc::downgrade(self));
+        }
+    }
+
+    /// Ends the transactions that are overdue, and forgets the ids that have expired.
+    fn maintain(self: &Arc<Self>, broker: &Broker, now: Duration) -> Result<()> {
+        if let Err(error) = broker.load_transactions() {
+            self.plan(broker, &mut self.timers.lock(), now + LOAD_RETRY_DELAY);
+            return Err(error);
+        }
+        let mut timers = self.timers.lock();
+        let time_of_day = broker.clock().timestamp();
+        let (overdue, expiry) = broker.inner.groups.read_transactions(|all| {
+            let overdue = timers.deadlines.take_overdue(all, now);
+            (overdue, timers.deadlines.take_expiry(all, now, time_of_day))
+        });
+        let next = timers.deadlines.next_deadline();
+        self.plan(broker, &mut timers, next);
+        drop(timers);
+        let mut result = Ok(());
+        for (id, key) in &overdue {
+            result = result.and(block_on(broker.end_overdue_transaction(id, *key)));
+        }
+        if result.is_ok() && !overdue.is_empty() {
+            broker.monitor().succeeded(Activity::Commit);
+        }
+        if let Some(command) = expiry {
+            broker.inner.groups.submit_transaction(command)?;
+            broker.store_transactions("")?;
+        }
+        result
+    }
+}
+
+impl Work for LocalTransactions {
+    fn run(self: Arc<Self>) {
+        let Some(broker) = self.broker.upgrade().map(|inner| Broker { inner }) else {
+            return;
+        };
+        if broker.check().is_err() {
+            return;
+        }
+        let now = broker.clock().now();
+        self.timers.lock().planned.take_if(|due| *due <= now);
+        if let Err(error) = self.maintain(&broker, now) {
+            broker.monitor().failed(Activity::Commit, &error);
+        }
+    }
+}
+
+/// The way to the coordinator, and to the disk.
+impl Broker {
+    /// Reads the transactions of the last process, and ends those that nobody else will end.
+    pub(super) fn recover_transactions(&self) {
+        let local = &self.inner.transactions;
+        local.is_unread.store(true, Ordering::Release);
+        let is_abandoned =
+            |it: &Transaction| it.status != Status::Open || it.origin == Origin::Broker;
+        // After an error, the timers try again and report it.
+        let abandoned = self.read_transactions(|all| {
+            let abandoned = all.unfinished().filter(|(_, it)| is_abandoned(it));
+            Vec::from_iter(abandoned.map(|(id, it)| (id.clone(), it.key())))
+        });
+        for (id, key) in abandoned.into_iter().flatten() {
+            if let Err(error) = block_on(self.abort_or_finish(&id, key)) {
+                self.monitor().failed_once(Activity::Commit, &error);
+            }
+        }
+        local.clone().run();
+    }
+
+    /// Reads the stored transactions, if there are any and that was not done.
+    fn load_transactions(&self) -> Result<()> {
+        self.check()?;
+        let local = &self.inner.transactions;
+        if local.is_unread.load(Ordering::Acquire) {
+            self.open_transaction_log()?;
+        }
+        Ok(())
+    }
+
+    /// Opens the log unless that was done, and creates it if there is none.
+    fn open_transaction_log(&self) -> Result<()> {
+        let local = &self.inner.transactions;
+        if local.log.lock().is_some() {
+            return Ok(());
+        }
+        // Without the lock, because this sends events.
+        let topic = self.ensure_internal(TRANSACTIONS_TOPIC, TransactionLog::topic_options())?;
+        let mut log = local.log.lock();
+        if log.is_none() {
+            let (opened, transactions) = TransactionLog::open(topic.open_partition(0)?)?;
+            self.inner.groups.replace_transactions(transactions);
+            *log = Some(opened);
+            local.is_unread.store(false, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// As [`TransactionLog::store`]. In a cluster, all that the coordinator has is durable.
+    fn store_transactions(&self, id: &str) -> Result<Option<Receipt>> {
+        match &mut *self.inner.transactions.log.lock() {
+            Some(log) => log.store(&self.inner.groups, id),
+            None => Ok(None),
+        }
+    }
+
+    /// Blocks until the state of `id` that the caller has seen is durable.
+    pub(crate) fn sync_transaction(&self, id: &str) -> Result<()> {
+        let receipt = self.store_transactions(id)?;
+        receipt.map_or(Ok(()), |receipt| receipt.wait().map(drop))
+    }
+
+    /// Calls `read` under the lock of the coordinator. In a cluster, this broker may be behind.
+    pub(crate) fn read_transactions<T>(&self, read: impl FnOnce(&Transactions) -> T) -> Result<T> {
+        self.load_transactions()?;
+        Ok(self.inner.groups.read_transactions(read))
+    }
+
+    /// Whether no unfinished transaction has this offset of a group. Otherwise `waker` is called
+    /// when it is worth asking again.
+    pub(crate) fn poll_stable_offset(
+        &self,
+        group: &str,
+        partition: &TopicPartition,
+        waker: &Waker,
+    ) -> Result<bool> {
+        self.load_transactions()?;
+        let groups = &self.inner.groups;
+        Ok(groups.poll_stable_offset(group, partition, waker))
+    }
+
+    /// Lets the coordinator apply an action. On a broker that works alone, the change is not
+    /// durable before [`Broker::sync_transaction`].
+    pub(crate) async fn change_transaction(
+        &self,
+        id: &Arc<str>,
+        action: TransactionAction,
+    ) -> Result<()> {
+        self.check_writable()?;
+        let groups = match action {
+            TransactionAction::AddOffsets(..) | TransactionAction::PublishOffsets(_) => {
+                self.loaded_groups()?
+            }
+            _ => self.check().map(|()| &self.inner.groups)?,
+        };
+        let command = TransactionCommand::Change {
+            id: id.clone(),
+            time: self.clock().timestamp().as_millis(),
+            action,
+        };
+        if self.is_replicated() {
+            return groups.submit_transaction(command)?.await;
+        }
+        self.open_transaction_log()?;
+        let offsets = groups.submit_transaction(command)?;
+        self.watch_transaction(id);
+        offsets.wait()
+    }
+
+    fn watch_transaction(&self, id: &Arc<str>) {
+        let (local, now) = (&self.inner.transactions, self.clock().now());
+        let mut timers = local.timers.lock();
+        self.inner.groups.read_transactions(|all| {
+            if let Some(transaction) = all.get(id) {
+                timers.deadlines.watch(id, transaction, now);
+            }
+        });
+        let next = timers.deadlines.next_deadline();
+        local.plan(self, &mut timers, next);
+    }
+
+    /// Waits for a receipt. A broker that works alone blocks for that.
+    pub(crate) async fn wait_for<T: Clone + Unpin>(&self, receipt: Receipt<T>) -> Result<T> {
+        if self.is_replicated() {
+            receipt.await
+        } else {
+            receipt.wait()
+        }
+    }
+}
+
+/// The beginning and the end.
+impl Broker {
+    /// Gives a transactional id to a producer. That fences its last holder, and aborts what is open.
+    ///
+    /// # Errors
+    /// `Fenced` if `current` has a successor. `InvalidInput` for a wrong id or timeout.
+    pub(crate) async fn init_transactional_id(
+        &self,
+        id: &Arc<str>,
+        timeout: Duration,
+        origin: Origin,
+        current: Option<ProducerEpoch>,
+    ) -> Result<ProducerEpoch> {
+        // Clients in JavaScript can represent 53 bits.
+        let token = self.fork_random().i64(0..1 << 53);
+        let init = TransactionAction::Init(Init {
+            token,
+            timeout,
+            origin,
+            current,
+        });
+        let mut attempts = 1;
+        while let Err(error) = self.change_transaction(id, init.clone()).await {
+            if error.reason() != Some(Reason::ConcurrentTransaction)
+                || attempts == INIT_ATTEMPTS_MAX
+            {
+                return Err(error);
+            }
+            attempts += 1;
+            // The holder may have changed since the refusal, and then it must not be disturbed.
+            let unfinished = self.read_transactions(|all| {
+                let found = all.get(id).filter(|it| it.yields_to(current));
+                found.map(Transaction::key)
+            })?;
+            if let Some(key) = unfinished {
+                self.abort_or_finish(id, key).await?;
+            }
+        }
+        let held = self.read_transactions(|all| all.get(id).map(|it| (it.token, it.producer)))?;
+        self.sync_transaction(id)?;
+        match held {
+            Some((holder, producer)) if holder == token => Ok(producer),
+            _ => Err(replaced_producer()),
+        }
+    }
+
+    /// Commits or aborts the open transaction of a producer. Its records have to be durable.
+    ///
+    /// # Errors
+    /// The coordinator has refused the decision, or it may not be durable. A failure after that
+    /// only shows in the broker's health, because the timers finish the transaction.
+    pub(crate) async fn end_transaction(
+        &self,
+        id: &Arc<str>,
+        producer: ProducerEpoch,
+        outcome: Outcome,
+    ) -> Result<()> {
+        let decision = TransactionAction::End(producer, outcome);
+        self.change_transaction(id, decision).await?;
+        self.sync_transaction(id)?;
+        if let Err(error) = self.finish_transaction(id).await {
+            self.monitor().failed_once(Activity::Commit, &error);
+        }
+        Ok(())
+    }
+
+    /// Ends a transaction for which a timer has fired.
+    pub(crate) async fn end_overdue_transaction(
+        &self,
+        id: &Arc<str>,
+        key: TransactionKey,
+    ) -> Result<()> {
+        if let Some(timeout) = self.timeout_if_open(id, key)? {
+            tracing::warn!(
+                transactional_id = &**id,
+                ?timeout,
+                "a transaction has exceeded its timeout, and is aborted"
+            );
+        }
+        self.abort_or_finish(id, key).await
+    }
+
+    fn timeout_if_open(&self, id: &str, key: TransactionKey) -> Result<Option<Duration>> {
+        self.read_transactions(|all| {
+            let transaction = all.get(id)?;
+            let is_open = transaction.key() == key && transaction.status == Status::Open;
+            is_open.then_some(transaction.timeout)
+        })
+    }
+
+    /// Ends a transaction in place of its producer. It is aborted unless it is decided.
+    async fn abort_or_finish(&self, id: &Arc<str>, key: TransactionKey) -> Result<()> {
+        if self.timeout_if_open(id, key)?.is_some() {
+            let abort = TransactionAction::Abort(key);
+            self.change_transaction(id, abort).await?;
+        }
+        self.finish_transaction(id).await
+    }
+
+    /// Takes the steps after the decision, if the transaction of `id` is ending.
+    pub(crate) async fn finish_transaction(&self, id: &Arc<str>) -> Result<()> {
+        let ending = self.read_transactions(|all| {
+            let transaction = all.get(id)?;
+            Some((transaction.marker()?, transaction.clone()))
+        })?;
+        let Some((marker, transaction)) = ending else {
+            return Ok(());
+        };
+        // Another thread may have made the decision just now.
+        self.sync_transaction(id)?;
+        self.write_markers(&transaction, marker).await?;
+        let key = transaction.key();
+        let has_offsets = marker.outcome == Outcome::Committed && !transaction.offsets.is_empty();
+        if has_offsets {
+            let publish = TransactionAction::PublishOffsets(key);
+            self.change_transaction(id, publish).await?;
+        }
+        let complete = TransactionAction::Complete(key);
+        self.change_transaction(id, complete).await?;
+        // Markers can be repeated after a crash. But offsets would replace later commits.
+        if has_offsets {
+            self.sync_transaction(id)
+        } else {
+            self.store_transactions(id).map(drop)
+        }
+    }
+
+    /// Appends all markers before it waits for one, so that they share a sync. A partition that
+    /// fails does not hold up the others.
+    async fn write_markers(&self, transaction: &Transaction, marker: Marker) -> Result<()> {
+        let batch = SealedBatch::marker(marker, self.clock().timestamp());
+        let mut result = Ok(());
+        let mut receipts = Vec::new();
+        for partition in &transaction.partitions {
+            match self.partition_if_exists(partition) {
+                Ok(Some(log)) => {
+                    let level = Durability::Durable;
+                    receipts.push(log.append_sealed(batch.clone(), level, Condition::None));
+                }
+                Ok(None) => {}
+                Err(error) => result = Err(error.at(partition)),
+            }
+        }
+        for receipt in receipts {
+            result = result.and(self.wait_for(receipt).await.map(drop));
+        }
+        result
+    }
+
+    /// `None` if the topic was deleted. A new topic with its name may have fewer partitions.
+    fn partition_if_exists(&self, partition: &TopicPartition) -> Result<Option<Partition>> {
+        let topic = unless(ErrorKind::NotFound, self.find_topic(&partition.topic))?;
+        let topic = topic.filter(|topic| partition.partition < topic.partition_count());
+        let open = topic.map(|topic| topic.open_partition(partition.partition));
+        open.transpose()
+    }
+}

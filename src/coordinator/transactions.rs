@@ -1,0 +1,625 @@
+//! The rules of transactions: which producer holds a transactional id, and what it has open.
+//!
+//! ```text
+//!     Init -> Empty -- Add --> Open -- End, Abort --> Ending -- Complete --> Ended
+//!                               ^                                              |
+//!                               +--------------------- Add --------------------+
+//! ```
+//!
+//! `Ending` is the decision. `broker::transactions` then writes the markers, and submits the last
+//! commands. Those name their transaction by a [`TransactionKey`], so they do nothing when they are
+//! late or repeated.
+
+use super::{Commit, Committed, Coordinator, Event, FactsOf, Millis, ensure_group_name};
+use crate::error::Reason;
+use crate::record::{Marker, Outcome, Timestamp, TopicPartition};
+use crate::{Error, Result};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The longest timeout of a transaction. It is the default of Flink, and four times Kafka's limit.
+const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+/// A transactional id is forgotten when it has not been used for this many milliseconds.
+const EXPIRY: Millis = 7 * 86_400_000;
+/// The time between two searches for ids that have expired.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
+/// If a transaction is still `Ending` after this time, the timers take over from its producer.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The most transactional ids.
+const IDS_MAX: usize = 100_000;
+/// This many are forgotten at once at the limit, because finding the oldest visits all of them.
+const EVICTED_COUNT: usize = IDS_MAX / 10;
+/// Limits the partitions and offsets of one transaction, as [`Transaction::len`] counts them.
+const TRANSACTION_LEN_MAX: usize = 4 << 20;
+/// A marker has 31 bits for the number of its transaction.
+const NUMBER_MAX: u32 = i32::MAX as u32;
+
+/// A producer id, and the epoch by which a newer instance fences the older ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ProducerEpoch {
+    pub(crate) id: i64,
+    pub(crate) epoch: i16,
+}
+
+/// Names one transaction for all time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TransactionKey {
+    producer_id: i64,
+    number: u32,
+}
+
+/// Where a transactional producer runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Origin {
+    /// In the process of a broker. Its open transaction cannot be committed after a restart.
+    Broker,
+    /// It is a Kafka client, which may commit after a restart of the broker.
+    Client,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Status {
+    /// The producer has had no transaction in this epoch.
+    Empty,
+    Open,
+    /// The outcome is decided, but some partitions or groups may not have it yet.
+    Ending(Outcome),
+    Ended(Outcome),
+}
+
+/// A change of the transactions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum TransactionCommand {
+    /// Changes one transactional id. `time` is the sender's time of day.
+    Change {
+        id: Arc<str>,
+        time: Millis,
+        action: TransactionAction,
+    },
+    /// Forgets the ids that have nothing unfinished, and were last changed before this time of day.
+    Expire { before: Millis },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum TransactionAction {
+    /// Gives the id a new epoch. This fails while a transaction is unfinished.
+    Init(Init),
+    /// Opens a transaction unless one is open, and adds partitions to it.
+    AddPartitions(ProducerEpoch, Vec<TopicPartition>),
+    /// Adds offsets of a group to the open transaction.
+    AddOffsets(ProducerEpoch, Commit),
+    /// The producer decides the outcome of its open transaction.
+    End(ProducerEpoch, Outcome),
+    /// Aborts a transaction if it is still open, and fences its producer.
+    Abort(TransactionKey),
+    /// Gives the groups the offsets of a transaction that is being committed.
+    PublishOffsets(TransactionKey),
+    /// All partitions have their markers, and all groups their offsets.
+    Complete(TransactionKey),
+}
+
+/// What a producer says when it starts, or when it has lost track of its sequences.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Init {
+    /// A random number that identifies this command. It becomes the producer id if one is needed.
+    pub(crate) token: i64,
+    pub(crate) timeout: Duration,
+    pub(crate) origin: Origin,
+    /// What the producer has had so far. With this, it cannot take the id back from a successor.
+    pub(crate) current: Option<ProducerEpoch>,
+}
+
+/// A transactional id: its producer, and its present or last transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Transaction {
+    pub(crate) producer: ProducerEpoch,
+    /// What the producer had before its epoch was raised. It can still get a new epoch with this.
+    previous: Option<ProducerEpoch>,
+    /// That of the last [`Init`].
+    pub(crate) token: i64,
+    pub(crate) origin: Origin,
+    pub(crate) timeout: Duration,
+    pub(crate) status: Status,
+    /// Counts the transactions of the producer id.
+    pub(crate) number: u32,
+    /// The times of day at which the transaction was opened, and last changed.
+    pub(crate) opened_at: Millis,
+    changed_at: Millis,
+    /// Both are empty unless the transaction is unfinished. The offsets are by group.
+    pub(crate) partitions: BTreeSet<TopicPartition>,
+    pub(crate) offsets: BTreeMap<Arc<str>, BTreeMap<TopicPartition, Committed>>,
+}
+
+/// All transactional ids.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Transactions {
+    by_id: BTreeMap<Arc<str>, Transaction>,
+    /// The ids whose transactions are open or ending.
+    unfinished: BTreeSet<Arc<str>>,
+}
+
+impl Transaction {
+    fn new(init: &Init) -> Self {
+        Self {
+            producer: ProducerEpoch {
+                id: init.token,
+                epoch: 0,
+            },
+            previous: init.current,
+            token: init.token,
+            origin: init.origin,
+            timeout: init.timeout,
+            status: Status::Empty,
+            number: 0,
+            opened_at: -1,
+            changed_at: 0,
+            partitions: BTreeSet::new(),
+            offsets: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn key(&self) -> TransactionKey {
+        TransactionKey {
+            producer_id: self.producer.id,
+            number: self.number,
+        }
+    }
+
+    pub(crate) fn is_unfinished(&self) -> bool {
+        matches!(self.status, Status::Open | Status::Ending(_))
+    }
+
+    /// Whether an [`Init`] with this `current` may take the id.
+    pub(crate) fn yields_to(&self, current: Option<ProducerEpoch>) -> bool {
+        current.is_none_or(|it| it == self.producer || Some(it) == self.previous)
+    }
+
+    /// Whether the next [`Init`] changes the producer id, because epochs or numbers run out.
+    pub(crate) fn needs_new_producer_id(&self) -> bool {
+        // An abort needs one more epoch.
+        self.producer.epoch >= i16::MAX - 1 || self.number > NUMBER_MAX / 2
+    }
+
+    /// The marker that the partitions need, while the transaction is ending.
+    pub(crate) fn marker(&self) -> Option<Marker> {
+        let Status::Ending(outcome) = self.status else {
+            return None;
+        };
+        Some(Marker {
+            producer_id: self.producer.id,
+            producer_epoch: self.producer.epoch,
+            transaction: self.number,
+            outcome,
+        })
+    }
+
+    /// At least the bytes that the partitions and offsets take in the stored form.
+    fn len(&self) -> usize {
+        let mut len = self.partitions.iter().map(|it| it.topic.len() + 32).sum();
+        for (group, offsets) in &self.offsets {
+            len += group.len() + 16;
+            for (partition, committed) in offsets {
+                len += partition.topic.len() + committed.offset.metadata.len() + 160;
+            }
+        }
+        len
+    }
+
+    fn ensure_held_by(&self, producer: ProducerEpoch) -> Result<()> {
+        if producer.id != self.producer.id {
+            return Err(unknown_producer(producer));
+        }
+        if producer == self.producer {
+            return Ok(());
+        }
+        if self.previous == Some(producer) && self.status != Status::Empty {
+            let error = error!(
+                Conflict,
+                "the transaction was aborted, because it was open for longer than its timeout of \
+                 {:?}, or because another producer is starting with the same transactional id",
+                self.timeout
+            );
+            return Err(error.because(Reason::OldProducerEpoch));
+        }
+        Err(replaced_producer())
+    }
+
+    fn ensure_open(&self) -> Result<()> {
+        match self.status {
+            Status::Open => Ok(()),
+            _ => Err(wrong_state("the producer has no open transaction")),
+        }
+    }
+
+    fn init(&mut self, init: &Init) -> Result<()> {
+        if init.token == self.token {
+            return Ok(());
+        }
+        if !self.yields_to(init.current) {
+            return Err(replaced_producer());
+        }
+        if self.is_unfinished() {
+            return Err(unfinished());
+        }
+        let mut new = Self::new(init);
+        if init.current.is_some_and(|it| it != self.producer) && self.status == Status::Empty {
+            // The producer has missed the response, so it gets the same epoch again.
+            new.producer = self.producer;
+            new.number = self.number;
+        } else if !self.needs_new_producer_id() {
+            new.producer = self.producer;
+            new.producer.epoch += 1;
+            new.number = self.number;
+        }
+        *self = new;
+        Ok(())
+    }
+
+    fn open(&mut self, time: Millis) -> Result<()> {
+        match self.status {
+            Status::Open => {}
+            Status::Ending(_) => return Err(unfinished()),
+            // Kafka's clients then ask for a new epoch, and get a new producer id with it.
+            _ if self.number == NUMBER_MAX => return Err(unknown_producer(self.producer)),
+            Status::Empty | Status::Ended(_) => {
+                self.status = Status::Open;
+                self.number += 1;
+                self.opened_at = time;
+                self.previous = None;
+            }
+        }
+        Ok(())
+    }
+
+    fn end(&mut self, outcome: Outcome) -> Result<()> {
+        match self.status {
+            Status::Open => self.status = Status::Ending(outcome),
+            Status::Ending(decided) | Status::Ended(decided) if decided == outcome => {}
+            Status::Ending(_) | Status::Ended(_) => {
+                return Err(wrong_state("the transaction has ended in the other way"));
+            }
+            Status::Empty => return self.ensure_open(),
+        }
+        Ok(())
+    }
+
+    fn abort(&mut self) {
+        self.status = Status::Ending(Outcome::Aborted);
+        self.previous = Some(self.producer);
+        self.producer.epoch = self.producer.epoch.saturating_add(1);
+    }
+}
+
+impl Transactions {
+    pub(crate) fn get(&self, id: &str) -> Option<&Transaction> {
+        self.by_id.get(id)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Arc<str>, &Transaction)> {
+        self.by_id.iter()
+    }
+
+    pub(crate) fn unfinished(&self) -> impl Iterator<Item = (&Arc<str>, &Transaction)> {
+        self.unfinished.iter().map(|id| (id, &self.by_id[id]))
+    }
+
+    /// Sets the state of an id. `None` forgets the id.
+    pub(crate) fn set(&mut self, id: Arc<str>, transaction: Option<Transaction>) {
+        if transaction.as_ref().is_some_and(Transaction::is_unfinished) {
+            self.unfinished.insert(id.clone());
+        } else {
+            self.unfinished.remove(&id);
+        }
+        match transaction {
+            Some(transaction) => self.by_id.insert(id, transaction),
+            None => self.by_id.remove(&id),
+        };
+    }
+
+    /// Whether an unfinished transaction may still change this offset of a group.
+    pub(crate) fn has_offset(&self, group: &str, partition: &TopicPartition) -> bool {
+        let mut offsets = self.unfinished().filter_map(|it| it.1.offsets.get(group));
+        offsets.any(|offsets| offsets.contains_key(partition))
+    }
+
+    /// The number of the open transaction in which a producer may write to a partition.
+    ///
+    /// # Errors
+    /// The id belongs to another producer, or it has no open transaction with this partition.
+    pub(crate) fn number_for(
+        &self,
+        id: &str,
+        producer: ProducerEpoch,
+        partition: &TopicPartition,
+    ) -> Result<u32> {
+        let transaction = self.held_by(id, producer)?;
+        transaction.ensure_open()?;
+        if !transaction.partitions.contains(partition) {
+            return Err(wrong_state("the transaction does not have this partition"));
+        }
+        Ok(transaction.number)
+    }
+
+    fn held_by(&self, id: &str, producer: ProducerEpoch) -> Result<&Transaction> {
+        let transaction = self.get(id).ok_or_else(|| unknown_producer(producer))?;
+        transaction.ensure_held_by(producer).map(|()| transaction)
+    }
+
+    /// The ids that have nothing unfinished, each with the time of its last change.
+    fn idle(&self) -> impl Iterator<Item = (Millis, &Arc<str>)> {
+        let idle = self.iter().filter(|(_, it)| !it.is_unfinished());
+        idle.map(|(id, it)| (it.changed_at, id))
+    }
+}
+
+impl Coordinator {
+    pub(crate) fn transactions(&self) -> &Transactions {
+        &self.transactions
+    }
+
+    /// Replaces all transactions by those that were read from the disk.
+    pub(crate) fn replace_transactions(&mut self, transactions: Transactions) {
+        self.transactions = transactions;
+    }
+
+    pub(super) fn apply_to_transactions(
+        &mut self,
+        command: &TransactionCommand,
+        facts_of: FactsOf<'_>,
+        now: Millis,
+    ) -> Result<()> {
+        match command {
+            TransactionCommand::Change { id, time, action } => {
+                let changed = self.changed_transaction(id, action, *time, facts_of, now)?;
+                let old = self.transactions.get(id);
+                let Some(mut changed) = changed.filter(|it| Some(it) != old) else {
+                    return Ok(());
+                };
+                if changed.len() > TRANSACTION_LEN_MAX {
+                    bail!(
+                        TooLarge,
+                        "the transaction has too many partitions and offsets: their names and \
+                         texts may take {TRANSACTION_LEN_MAX} bytes"
+                    );
+                }
+                changed.changed_at = *time;
+                self.set_transaction(id.clone(), Some(changed));
+            }
+            TransactionCommand::Expire { before } => {
+                let expired = self.transactions.idle().filter(|(time, _)| time < before);
+                for id in Vec::from_iter(expired.map(|(_, id)| id.clone())) {
+                    self.set_transaction(id, None);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The state of an id after an action. `None`: it stays as it is.
+    fn changed_transaction(
+        &mut self,
+        id: &str,
+        action: &TransactionAction,
+        time: Millis,
+        facts_of: FactsOf<'_>,
+        now: Millis,
+    ) -> Result<Option<Transaction>> {
+        let old = self.transactions.get(id);
+        let named = |key: &TransactionKey| old.filter(|it| it.key() == *key).cloned();
+        let mut new;
+        match action {
+            TransactionAction::Init(init) => {
+                ensure_valid(id, init)?;
+                let Some(old) = old else {
+                    self.make_room_for_id()?;
+                    return Ok(Some(Transaction::new(init)));
+                };
+                new = old.clone();
+                new.init(init)?;
+            }
+            TransactionAction::AddPartitions(producer, partitions) => {
+                new = self.transactions.held_by(id, *producer)?.clone();
+                new.open(time)?;
+                new.partitions.extend(partitions.iter().cloned());
+            }
+            TransactionAction::AddOffsets(producer, commit) => {
+                new = self.transactions.held_by(id, *producer)?.clone();
+                new.ensure_open()?;
+                for entry in self.accepted_entries(commit, facts_of)? {
+                    let offsets = new.offsets.entry(commit.group.clone()).or_default();
+                    offsets.insert(entry.partition, entry.committed);
+                }
+            }
+            TransactionAction::End(producer, outcome) => {
+                new = self.transactions.held_by(id, *producer)?.clone();
+                new.end(*outcome)?;
+            }
+            TransactionAction::Abort(key) => {
+                let Some(open) = named(key).filter(|it| it.status == Status::Open) else {
+                    return Ok(None);
+                };
+                new = open;
+                new.abort();
+            }
+            TransactionAction::PublishOffsets(key) => {
+                let committed = Status::Ending(Outcome::Committed);
+                if let Some(ending) = named(key).filter(|it| it.status == committed) {
+                    self.publish_offsets(ending, facts_of, now);
+                }
+                return Ok(None);
+            }
+            TransactionAction::Complete(key) => {
+                let Some((marker, ending)) = named(key).and_then(|it| Some((it.marker()?, it)))
+                else {
+                    return Ok(None);
+                };
+                new = ending;
+                new.status = Status::Ended(marker.outcome);
+                new.partitions.clear();
+                new.offsets.clear();
+            }
+        }
+        Ok(Some(new))
+    }
+
+    fn publish_offsets(&mut self, transaction: Transaction, facts_of: FactsOf<'_>, now: Millis) {
+        for (group, offsets) in transaction.offsets {
+            for (partition, committed) in offsets {
+                // A new topic of the same name has offsets of its own. If there are no facts, the
+                // topic may only be unreadable for now.
+                if facts_of(&partition.topic).is_none_or(|it| it.id == committed.topic_id) {
+                    self.offsets
+                        .insert(&group, partition, committed, &mut self.events);
+                }
+            }
+            self.renew(&group, now);
+        }
+    }
+
+    /// At the limit, forgets the ids that have been idle for the longest time.
+    fn make_room_for_id(&mut self) -> Result<()> {
+        if self.transactions.by_id.len() < IDS_MAX {
+            return Ok(());
+        }
+        let idle = self.transactions.idle();
+        let mut idle = Vec::from_iter(idle.map(|(time, id)| (time, id.clone())));
+        if idle.is_empty() {
+            bail!(
+                TooLarge,
+                "{IDS_MAX} transactions are open, which is the limit"
+            );
+        }
+        idle.sort_unstable();
+        for (_, id) in idle.into_iter().take(EVICTED_COUNT) {
+            self.set_transaction(id, None);
+        }
+        Ok(())
+    }
+
+    fn set_transaction(&mut self, id: Arc<str>, transaction: Option<Transaction>) {
+        self.transactions.set(id.clone(), transaction);
+        self.events.push((id, Event::Transaction));
+    }
+}
+
+fn ensure_valid(id: &str, init: &Init) -> Result<()> {
+    if ensure_group_name(id).is_err() {
+        bail!(
+            InvalidInput,
+            "{id:?} is no transactional id: it needs 1 to 32,767 bytes, and no control characters"
+        );
+    }
+    if init.timeout.is_zero() || init.timeout > TIMEOUT_MAX {
+        let error = error!(
+            InvalidInput,
+            "the timeout of a transaction is {:?}: expected more than zero, and at most \
+             {TIMEOUT_MAX:?}",
+            init.timeout
+        );
+        return Err(error.because(Reason::InvalidTransactionTimeout));
+    }
+    Ok(())
+}
+
+/// The error of a transactional producer that has a successor.
+pub(crate) fn replaced_producer() -> Error {
+    error!(
+        Fenced,
+        "another producer has started with the same transactional id, and has replaced this one"
+    )
+    .because(Reason::OldProducerEpoch)
+}
+
+fn unknown_producer(producer: ProducerEpoch) -> Error {
+    error!(
+        Conflict,
+        "the transactional id has expired, or no longer belongs to producer {}", producer.id
+    )
+    .because(Reason::UnknownTransactionalProducer)
+}
+
+fn unfinished() -> Error {
+    error!(
+        Unavailable,
+        "the last transaction with this id is not finished yet"
+    )
+    .because(Reason::ConcurrentTransaction)
+}
+
+fn wrong_state(problem: &str) -> Error {
+    error!(Conflict, "{problem}").because(Reason::InvalidTransactionState)
+}
+
+/// Times the unfinished transactions. In a cluster only the leader of the catalog does this. A new
+/// leader or a new process starts all timers anew.
+#[derive(Default)]
+pub(crate) struct TransactionTimers {
+    deadlines: BTreeMap<Arc<str>, (TransactionKey, Status, Duration)>,
+    next_expiry: Duration,
+}
+
+impl TransactionTimers {
+    /// Starts the timer of a transaction that is in a new status.
+    pub(crate) fn watch(&mut self, id: &Arc<str>, transaction: &Transaction, now: Duration) {
+        let (key, status) = (transaction.key(), transaction.status);
+        let running = self.deadlines.get(id);
+        if running.is_some_and(|it| (it.0, it.1) == (key, status)) {
+            return;
+        }
+        let delay = match status {
+            Status::Open => transaction.timeout,
+            Status::Ending(_) => RETRY_DELAY,
+            Status::Empty | Status::Ended(_) => {
+                self.deadlines.remove(id);
+                return;
+            }
+        };
+        let deadline = now.saturating_add(delay);
+        self.deadlines.insert(id.clone(), (key, status, deadline));
+    }
+
+    /// Returns the transactions that the caller has to end. Those that it fails to end come again.
+    pub(crate) fn take_overdue(
+        &mut self,
+        transactions: &Transactions,
+        now: Duration,
+    ) -> Vec<(Arc<str>, TransactionKey)> {
+        self.deadlines
+            .retain(|id, _| transactions.unfinished.contains(id));
+        for (id, transaction) in transactions.unfinished() {
+            self.watch(id, transaction, now);
+        }
+        let mut overdue = Vec::new();
+        for (id, (key, _, deadline)) in &mut self.deadlines {
+            if *deadline <= now {
+                *deadline = now + RETRY_DELAY;
+                overdue.push((id.clone(), *key));
+            }
+        }
+        overdue
+    }
+
+    /// Returns the command that forgets idle ids, if it is time for that and there are any.
+    pub(crate) fn take_expiry(
+        &mut self,
+        transactions: &Transactions,
+        now: Duration,
+        time_of_day: Timestamp,
+    ) -> Option<TransactionCommand> {
+        if now < self.next_expiry {
+            return None;
+        }
+        self.next_expiry = now + EXPIRY_INTERVAL;
+        let before = time_of_day.as_millis().saturating_sub(EXPIRY);
+        let has_expired = transactions.idle().any(|(time, _)| time < before);
+        has_expired.then_some(TransactionCommand::Expire { before })
+    }
+
+    /// When one of the two methods above may have a result.
+    pub(crate) fn next_deadline(&self) -> Duration {
+        let deadlines = self.deadlines.values().map(|(.., deadline)| *deadline);
+        deadlines.fold(self.next_expiry, Duration::min)
+    }
+}

@@ -1,0 +1,535 @@
+//! The transactional producer: records and offsets that are stored together, or not at all.
+//!
+//! A transaction keeps its records in memory until it is committed or its buffer is full. So a small
+//! one takes the same few syncs for any number of partitions, and aborting it costs nothing.
+
+use crate::broker::Broker;
+use crate::consumer::Consumer;
+use crate::coordinator::{Commit, CommittedOffset, Origin, ProducerEpoch, TransactionAction};
+use crate::error::Reason;
+use crate::group::LogRecords;
+use crate::log::producers::sequence_after;
+use crate::partition::{Condition, Partition};
+use crate::producer::Partitioner;
+use crate::receipt::Durability;
+use crate::record::{AsRecord, Batch, BatchProducer, Compression, Outcome, Record, TopicPartition};
+use crate::topic::Topic;
+use crate::typed::TypedTopic;
+use crate::wait::block_on;
+use crate::{Error, ErrorKind, Result};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A batch is full at this size. Records without a key change their partition after as many bytes.
+const BATCH_BYTES: usize = 64 << 10;
+
+/// The id of a topic, and the number of a partition.
+type PartitionKey = (u128, u32);
+
+impl Broker {
+    /// The options of a new producer that sends in transactions.
+    ///
+    /// `id` names the job that the producer does, and stays the same when the program restarts.
+    /// Only one producer at a time can have it. It is any text without control characters.
+    ///
+    #[doc = example!(topic)]
+    /// let mut producer = broker.transactional_producer("checkout").build()?;
+    /// let mut transaction = producer.begin()?;
+    /// transaction.send(&orders, Record::new("42"))?;
+    /// transaction.commit()?;
+    #[doc = example!(end)]
+    #[doc(alias = "transactional.id")]
+    pub fn transactional_producer(&self, id: &str) -> TransactionOptions {
+        TransactionOptions {
+            broker: self.clone(),
+            id: id.into(),
+            timeout: Duration::from_secs(60),
+            buffer_bytes: 8 << 20,
+            partitioner: Partitioner::default(),
+            compression: Compression::None,
+        }
+    }
+}
+
+/// The options of a [`TransactionalProducer`], from [`Broker::transactional_producer`].
+///
+#[doc = example!(broker)]
+/// let options = broker.transactional_producer("import");
+/// let producer = options.timeout(Duration::from_secs(600)).build()?;
+#[doc = example!(end)]
+#[derive(Clone, Debug)]
+pub struct TransactionOptions {
+    broker: Broker,
+    id: Arc<str>,
+    timeout: Duration,
+    buffer_bytes: usize,
+    partitioner: Partitioner,
+    compression: Compression,
+}
+
+impl TransactionOptions {
+    setters! {
+        /// How long a transaction may hold up the readers of its partitions.
+        ///
+        /// The default is a minute, and the limit an hour. The time begins when the transaction
+        /// first writes records: see [`buffer_bytes`](Self::buffer_bytes). When it is over, the
+        /// broker aborts the transaction.
+        #[doc(alias = "transaction.timeout.ms")]
+        timeout: Duration => timeout;
+
+        /// How many bytes of records a transaction keeps in memory.
+        ///
+        /// The default is 8 MiB. A transaction can be larger. It then writes its records to their
+        /// partitions, where readers wait at them until the transaction has ended.
+        buffer_bytes: usize => buffer_bytes;
+
+        /// How the producer chooses the partition of a record.
+        ///
+        /// The default is [`Partitioner::Murmur2`], as in Kafka's clients.
+        partitioner: Partitioner => partitioner;
+
+        /// The codec with which the producer compresses each batch.
+        ///
+        /// The default is [`Compression::None`].
+        compression: Compression => compression;
+    }
+
+    /// Creates the producer, which replaces any other one with its id.
+    ///
+    /// If that one has left a transaction open, it is aborted before this returns.
+    ///
+    #[doc = example!(broker)]
+    /// let mut old = broker.transactional_producer("checkout").build()?;
+    /// let new = broker.transactional_producer("checkout").build()?;
+    /// assert_eq!(old.begin().unwrap_err().kind(), ErrorKind::Fenced);
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// - `InvalidInput`: the id or the timeout is invalid.
+    /// - `Unsupported`: the crate's feature for the codec is off.
+    /// - `ReadOnly`, `Closed`: the broker cannot write.
+    /// - `NoSpace`, `Poisoned`, `Io`, `Corrupt`: the state of transactions cannot be read or
+    ///   stored, or the open transaction cannot be ended.
+    /// - `Unavailable`, `OutcomeUnknown`: a cluster has not responded in time.
+    #[doc(alias = "initTransactions")]
+    pub fn build(self) -> Result<TransactionalProducer> {
+        self.compression.codec()?;
+        Ok(TransactionalProducer {
+            producer: self.init(None)?,
+            sequences: BTreeMap::new(),
+            needs_epoch: false,
+            options: self,
+        })
+    }
+
+    fn init(&self, current: Option<ProducerEpoch>) -> Result<ProducerEpoch> {
+        let Self { broker, id, .. } = self;
+        broker.check()?;
+        block_on(broker.init_transactional_id(id, self.timeout, Origin::Broker, current))
+    }
+}
+
+/// Sends records in [transactions](Transaction), one transaction at a time.
+///
+#[doc = example!(topic)]
+/// let mut producer = broker.transactional_producer("checkout").build()?;
+/// for order in ["42", "43"] {
+///     let mut transaction = producer.begin()?;
+///     transaction.send(&orders, Record::new("placed").key(order))?;
+///     transaction.send(&orders, Record::new("paid").key(order))?;
+///     transaction.commit()?;
+/// }
+#[doc = example!(end)]
+pub struct TransactionalProducer {
+    options: TransactionOptions,
+    producer: ProducerEpoch,
+    /// The sequence of the next record in each partition, in this epoch.
+    sequences: BTreeMap<PartitionKey, i32>,
+    /// A transaction has reached the coordinator, and was not committed. Nobody knows which of its
+    /// batches were stored, so the sequences have to begin anew.
+    needs_epoch: bool,
+}
+
+debug!(TransactionalProducer, |producer| options: producer.options);
+
+impl TransactionalProducer {
+    /// Begins a transaction.
+    ///
+    /// # Errors
+    /// `Fenced` if another producer has started with the same id. This one is of no use then. After
+    /// a transaction that has failed, also as for [`TransactionOptions::build`].
+    #[doc(alias = "beginTransaction")]
+    pub fn begin(&mut self) -> Result<Transaction<'_>> {
+        let TransactionOptions { broker, id, .. } = &self.options;
+        let spread = broker
+            .check()
+            .map(|()| broker.fork_random().usize(..1 << 24))?;
+        let is_current = broker.read_transactions(|all| {
+            let known = all.get(id).filter(|it| it.producer == self.producer);
+            known.is_some_and(|it| !it.needs_new_producer_id())
+        })?;
+        if self.needs_epoch || !is_current {
+            self.renew()?;
+        }
+        Ok(Transaction {
+            producer: self,
+            partitions: BTreeMap::new(),
+            commits: Vec::new(),
+            buffered_len: 0,
+            keyless_len: 0,
+            spread,
+            failure: None,
+            is_discarded: false,
+        })
+    }
+
+    /// Gets a new epoch, which aborts what is open.
+    fn renew(&mut self) -> Result<()> {
+        self.producer = self.options.init(Some(self.producer))?;
+        self.sequences.clear();
+        self.needs_epoch = false;
+        Ok(())
+    }
+
+    fn change(&self, action: TransactionAction) -> Result<()> {
+        let TransactionOptions { broker, id, .. } = &self.options;
+        block_on(broker.change_transaction(id, action))
+    }
+}
+
+/// Records and offsets that are stored together, or not at all.
+///
+/// Readers see the records only after [`commit`](Self::commit), unless they
+/// [read uncommitted](crate::Isolation). That also holds if the process ends or the power goes at
+/// any moment. Dropping a transaction aborts it.
+///
+/// The partitions do not show the records at exactly the same moment. Each transaction also takes
+/// one offset in each of its partitions, for a marker that readers skip.
+///
+#[doc = example!(topic)]
+/// let payments = broker.create_topic("payments", TopicOptions::new())?;
+/// let mut producer = broker.transactional_producer("checkout").build()?;
+///
+/// let mut transaction = producer.begin()?;
+/// transaction.send(&orders, Record::new("a bicycle").key("alice"))?;
+/// drop(transaction); // the card was refused
+///
+/// let mut transaction = producer.begin()?;
+/// transaction.send(&orders, Record::new("a bell").key("alice"))?;
+/// transaction.send(&payments, Record::new("4.50").key("alice"))?;
+/// transaction.commit()?;
+///
+/// let records = orders.partition(0)?.read(0).next().unwrap()?;
+/// assert_eq!(records.first().unwrap().value(), b"a bell");
+#[doc = example!(end)]
+#[must_use = "a transaction is aborted unless `commit` is called"]
+pub struct Transaction<'a> {
+    producer: &'a mut TransactionalProducer,
+    /// What has not been written yet.
+    partitions: BTreeMap<PartitionKey, Unwritten>,
+    /// The same for offsets. Each commit has the records that were read before its offsets.
+    commits: Vec<(Commit, Vec<LogRecords>)>,
+    buffered_len: usize,
+    /// The bytes of the records that can go to any partition, and a random start among those.
+    keyless_len: usize,
+    spread: usize,
+    /// Writing has failed, so the transaction cannot be committed.
+    failure: Option<Error>,
+    is_discarded: bool,
+}
+
+struct Unwritten {
+    log: Partition,
+    batches: Vec<Batch>,
+}
+
+debug!(Transaction<'_>, |transaction| id: transaction.producer.options.id);
+
+impl Transaction<'_> {
+    /// Adds a record for a topic. The [`Partitioner`] chooses the partition.
+    ///
+    /// # Errors
+    /// After these, the transaction can go on without the record:
+    /// - `TooLarge`: it is larger than the topic accepts.
+    /// - `InvalidInput`: it has no key, and the topic is [compacted by key](crate::Compaction).
+    /// - `NotFound`: the partition does not exist, or the topic was deleted.
+    ///
+    /// If the buffer is full, the records are written. If that fails as described for
+    /// [`commit`](Self::commit), all later calls return the same error.
+    pub fn send(&mut self, topic: &Topic, record: impl AsRecord) -> Result<()> {
+        record.with_record(|record| {
+            let partitioner = &self.producer.options.partitioner;
+            let partition = partitioner.partition_of(topic, record).unwrap_or_else(|| {
+                self.keyless_len += record.framed_len_max();
+                let turn = self.spread + self.keyless_len / BATCH_BYTES;
+                (turn % topic.partition_count() as usize) as u32
+            });
+            self.push(topic, partition, record)
+        })
+    }
+
+    /// Encodes an event, and adds it with a key.
+    ///
+    /// # Errors
+    /// `InvalidInput` if the event cannot be encoded. Otherwise as for [`send`](Self::send).
+    pub fn send_event<T>(
+        &mut self,
+        topic: &TypedTopic<T>,
+        key: impl AsRef<[u8]>,
+        event: &T,
+    ) -> Result<()> {
+        self.send(topic, topic.encode(event)?.key(key))
+    }
+
+    /// Adds a record for one partition of a topic, whatever its key is.
+    ///
+    /// # Errors
+    /// As for [`send`](Self::send).
+    pub fn send_to(&mut self, topic: &Topic, partition: u32, record: impl AsRecord) -> Result<()> {
+        record.with_record(|record| self.push(topic, partition, record))
+    }
+
+    /// Adds the positions of a consumer, which its group commits with this transaction.
+    ///
+    /// So each record that polls have returned takes effect exactly once. Call this after each poll
+    /// whose results are in the transaction. If the consumer loses one of these partitions to
+    /// another member too early, the commit fails.
+    ///
+    /// An abort does not move the consumer back. After one, build a new consumer, which begins at
+    /// the offsets of the group. It waits while an unfinished transaction has such an offset.
+    ///
+    #[doc = example!(consumer)]
+    /// let invoices = broker.create_topic("invoices", TopicOptions::new())?;
+    /// let mut producer = broker.transactional_producer("billing").build()?;
+    ///
+    /// let mut transaction = producer.begin()?;
+    /// for order in &consumer.poll(Duration::ZERO)? {
+    ///     transaction.send(&invoices, Record::new(order.value()))?;
+    /// }
+    /// transaction.send_positions(&consumer)?;
+    /// transaction.commit()?;
+    /// assert_eq!(consumer.committed(("orders", 0))?, Some(3.into()));
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// `InvalidInput` if the consumer has no group, or commits automatically. Otherwise as for
+    /// [`Consumer::commit`].
+    #[doc(alias = "sendOffsetsToTransaction")]
+    pub fn send_positions(&mut self, consumer: &Consumer) -> Result<()> {
+        self.send_offsets(consumer, consumer.finished_ends())
+    }
+
+    /// Like [`send_positions`](Self::send_positions), with offsets as for
+    /// [`Consumer::commit_offsets`].
+    ///
+    /// # Errors
+    /// As for [`send_positions`](Self::send_positions).
+    pub fn send_offsets<P: Into<TopicPartition>, O: Into<CommittedOffset>>(
+        &mut self,
+        consumer: &Consumer,
+        offsets: impl IntoIterator<Item = (P, O)>,
+    ) -> Result<()> {
+        self.ensure_usable()?;
+        let offsets = offsets.into_iter();
+        let offsets = offsets.map(|(partition, offset)| (partition.into(), offset.into()));
+        let (commit, records) = consumer.commit_for_transaction(offsets.collect())?;
+        if !commit.entries.is_empty() {
+            self.commits.push((commit, records.into_values().collect()));
+        }
+        Ok(())
+    }
+
+    /// Stores all records and offsets. They survive a power cut when this returns.
+    ///
+    /// This blocks for four syncs, and six with offsets, whatever the
+    /// [durability](crate::TopicOptions::durability) of the topics is.
+    ///
+    /// # Errors
+    /// After `OutcomeUnknown`, the transaction is stored completely or not at all. That is settled
+    /// when the next transaction with this id has begun. After any other error it is aborted:
+    /// - `Fenced`: another producer has started with the same id, or the consumer has lost a
+    ///   partition.
+    /// - `Conflict`: the [timeout](TransactionOptions::timeout) is over. Or the consumer is no
+    ///   member, and its group has members.
+    /// - `NotFound`: a topic was deleted.
+    /// - `TooLarge`: the transaction has too many partitions or offsets.
+    /// - `NoSpace`, `Poisoned`, `Io`, `Closed`: as for [`Partition::append`].
+    /// - `Unavailable`: a cluster has not responded in time.
+    #[doc(alias = "commitTransaction")]
+    pub fn commit(mut self) -> Result<()> {
+        self.write()?;
+        let producer = &mut *self.producer;
+        if !producer.needs_epoch {
+            // The transaction is empty.
+            return Ok(());
+        }
+        let TransactionOptions { broker, id, .. } = &producer.options;
+        let ended = block_on(broker.end_transaction(id, producer.producer, Outcome::Committed));
+        // Only a refusal of the coordinator has a reason.
+        ended.map_err(|error| match error.reason() {
+            Some(_) => error,
+            None => error.restate(
+                ErrorKind::OutcomeUnknown,
+                format!("the transaction may be committed or not: {error}"),
+            ),
+        })?;
+        producer.needs_epoch = false;
+        Ok(())
+    }
+
+    /// Discards all records and offsets, as dropping does.
+    ///
+    /// Both block if the transaction has written records, until its partitions know of the abort.
+    ///
+    /// # Errors
+    /// As for [`TransactionalProducer::begin`]. The transaction is aborted all the same, but
+    /// readers may have to wait for its timeout.
+    #[doc(alias = "abortTransaction", alias = "rollback")]
+    pub fn abort(mut self) -> Result<()> {
+        self.discard()
+    }
+
+    /// Aborts the transaction unless it was committed. This tries only once.
+    fn discard(&mut self) -> Result<()> {
+        if !std::mem::replace(&mut self.is_discarded, true) && self.producer.needs_epoch {
+            self.producer.renew()?;
+        }
+        Ok(())
+    }
+
+    fn ensure_usable(&self) -> Result<()> {
+        self.producer.options.broker.check()?;
+        self.failure.clone().map_or(Ok(()), Err)
+    }
+
+    fn push(&mut self, topic: &Topic, partition: u32, record: &Record<'_>) -> Result<()> {
+        self.ensure_usable()?;
+        let Unwritten { log, batches } = match self.partitions.entry((topic.id(), partition)) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(Unwritten {
+                log: open(&self.producer.options.broker, topic, partition)?,
+                batches: Vec::new(),
+            }),
+        };
+        let (record_len, len_max) = (record.framed_len_max(), log.batch_bytes_max());
+        if record.key.is_none() && log.needs_keys() || record_len > len_max {
+            log.check_record(record)?;
+        }
+        let has_room = |batch: &Batch| batch.framed_len() + record_len <= len_max.min(BATCH_BYTES);
+        if !batches.last().is_some_and(has_room) {
+            batches.push(Batch::new());
+        }
+        let now = self.producer.options.broker.clock().timestamp();
+        let batch = batches.last_mut().expect("one was added above");
+        batch.push_at(record, now);
+        self.buffered_len += record_len;
+        if self.buffered_len >= self.producer.options.buffer_bytes {
+            self.write()?;
+        }
+        Ok(())
+    }
+
+    /// Writes what is buffered, and waits until it is durable.
+    fn write(&mut self) -> Result<()> {
+        self.ensure_usable()?;
+        self.buffered_len = 0;
+        let mut partitions = std::mem::take(&mut self.partitions);
+        partitions.retain(|_, unwritten| !unwritten.batches.is_empty());
+        let commits = std::mem::take(&mut self.commits);
+        if partitions.is_empty() && commits.is_empty() {
+            return Ok(());
+        }
+        let written = self.producer.write(partitions, commits);
+        self.failure = written.err().map(|error| {
+            let message = format!("the transaction is aborted: {error}");
+            match (error.kind(), error.reason()) {
+                // Nothing of it will count, even if the cluster stores it later.
+                (ErrorKind::OutcomeUnknown, _) => error.restate(ErrorKind::Unavailable, message),
+                // A partition cannot tell a timeout from a successor. The next `begin` can.
+                (_, Some(Reason::OldProducerEpoch)) if !self.producer.is_replaced() => {
+                    error.restate(ErrorKind::Conflict, message)
+                }
+                _ => error,
+            }
+        });
+        self.ensure_usable()
+    }
+}
+
+impl Drop for Transaction<'_> {
+    fn drop(&mut self) {
+        // After an error, the next transaction or the broker's timer ends this one.
+        let _ = self.discard();
+    }
+}
+
+impl TransactionalProducer {
+    fn write(
+        &mut self,
+        partitions: BTreeMap<PartitionKey, Unwritten>,
+        commits: Vec<(Commit, Vec<LogRecords>)>,
+    ) -> Result<()> {
+        let (broker, id) = (self.options.broker.clone(), self.options.id.clone());
+        // The last transaction may be committed, and still lack a marker.
+        block_on(broker.finish_transaction(&id))?;
+        self.needs_epoch = true;
+        let names = partitions.values().map(|it| it.log.id().clone());
+        self.change(TransactionAction::AddPartitions(
+            self.producer,
+            names.collect(),
+        ))?;
+        let mut receipts = Vec::new();
+        for (commit, inputs) in commits {
+            self.change(TransactionAction::AddOffsets(self.producer, commit))?;
+            // A power cut must not leave an offset without the records before it.
+            let durable = |(log, records): LogRecords| log.receipt(Durability::Durable, records);
+            receipts.extend(inputs.into_iter().map(durable));
+        }
+        // Otherwise a power cut could leave records of a transaction that nobody knows, or ends.
+        broker.sync_transaction(&id)?;
+
+        for (key, Unwritten { log, batches }) in partitions {
+            let number = broker.read_transactions(|it| it.number_for(&id, self.producer, log.id()));
+            let condition = Condition::InTransaction(number??);
+            let sequence = self.sequences.entry(key).or_default();
+            for mut batch in batches {
+                let sender = BatchProducer {
+                    id: self.producer.id,
+                    epoch: self.producer.epoch,
+                    base_sequence: *sequence,
+                };
+                *sequence = sequence_after(*sequence, batch.len() as u32);
+                let sealed = log.seal_batch(&mut batch, self.options.compression)?;
+                let sealed = sealed.with_transactional_producer(sender);
+                receipts.push(log.append_sealed(sealed, Durability::Durable, condition));
+            }
+        }
+        receipts.into_iter().try_for_each(|it| it.wait().map(drop))
+    }
+
+    /// Whether the coordinator is known to have given the id to another producer.
+    fn is_replaced(&self) -> bool {
+        let TransactionOptions { broker, id, .. } = &self.options;
+        let is_replaced = broker.read_transactions(|all| {
+            all.get(id)
+                .is_some_and(|it| !it.yields_to(Some(self.producer)))
+        });
+        is_replaced.unwrap_or(false)
+    }
+}
+
+/// Opens a partition through `broker`, because only that one will write the markers.
+fn open(broker: &Broker, topic: &Topic, partition: u32) -> Result<Partition> {
+    topic.ensure_not_internal()?;
+    let own = broker.topic(topic.name())?;
+    if own.id() != topic.id() {
+        bail!(
+            NotFound,
+            "topic {} was deleted, or belongs to another broker",
+            topic.name()
+        );
+    }
+    own.partition(partition)
+}
