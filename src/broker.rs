@@ -339,6 +339,8 @@ impl BrokerOptions {
         // In a cluster, the log of a shard does the same for its partitions.
         if self.peers.is_none() {
             broker.open_journal()?;
+        } else {
+            broker.retire_journal()?;
         }
         let unread = UnreadRecords::new(Arc::downgrade(&broker.inner), broker.upkeep().clone());
         let on_deletion =

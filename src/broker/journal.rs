@@ -4,7 +4,7 @@ use super::Broker;
 use crate::disk::Directory;
 use crate::error::unless;
 use crate::health::Activity;
-use crate::log::journal::{Journal, JournalView, PartitionKey, Store};
+use crate::log::journal::{FileName, Journal, JournalView, PartitionKey, Store};
 use crate::topic::{self, check_name};
 use crate::{ErrorKind, Result};
 use std::sync::Arc;
@@ -24,6 +24,26 @@ impl Broker {
             let find = |key: &_| find_partition(&**directory, key);
             let store = Store::open(directory.clone(), shared, &find)?;
             shared.journal.get_or_init(|| Journal::new(store));
+        }
+        Ok(())
+    }
+
+    /// Replays and removes the journal of a broker that has worked alone, and now starts in a
+    /// cluster. A cluster keeps no such journal, so nothing could replay it later.
+    pub(super) fn retire_journal(&self) -> Result<()> {
+        let (directory, shared) = (&self.inner.directory, &self.inner.shared);
+        if self.is_read_only() || FileName::list(&**directory)?.is_empty() {
+            return Ok(());
+        }
+        let find = |key: &_| find_partition(&**directory, key);
+        Store::open(directory.clone(), shared, &find)?.erase_all()?;
+        if !FileName::list(&**directory)?.is_empty() {
+            bail!(
+                Io,
+                "{}: the journal that a crash has left cannot be replayed for all partitions. Open \
+                 the broker without a cluster to see why",
+                directory.path().display()
+            );
         }
         Ok(())
     }
