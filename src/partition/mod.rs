@@ -1314,8 +1314,10 @@ impl Partition {
 
     /// Where an open transaction stops readers of committed records, as far as this process knows.
     pub(crate) fn held_back_from(&self) -> Option<u64> {
-        self.with_files(|log| Ok(log.bounds.held_back_from()))
-            .ok()?
+        match &self.0 {
+            Target::Local(log) => log.bounds.held_back_from(),
+            Target::Routed(routed) => routed.held_back_from(),
+        }
     }
 
     /// Brings the known offsets of these partitions up to date, as [`Partition::log_end_offset`]

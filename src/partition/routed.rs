@@ -249,6 +249,13 @@ impl Routed {
         }
     }
 
+    /// The known stable end, if that is before the known end.
+    pub(super) fn held_back_from(&self) -> Option<u64> {
+        let end = self.known().end;
+        let stable_end = self.readable_end(Isolation::ReadCommitted);
+        (stable_end < end).then_some(stable_end)
+    }
+
     /// The offsets of the log as of the last response or call of [`Routed::replica`].
     pub(super) fn noted(&self) -> Range<u64> {
         self.start.load(Ordering::Acquire)..self.end.load(Ordering::Acquire)

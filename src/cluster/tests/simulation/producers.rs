@@ -106,6 +106,28 @@ fn each_batch_is_stored_once_whatever_happens_to_the_brokers() {
 }
 
 #[test]
+fn a_consumer_without_a_replica_is_not_reset_into_an_open_transaction() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let (_, target) = world.add_broker().await;
+        let batch = transactional((1, 0, 0), &[("key", "value")]);
+        let sent = world.send_at(target, batch, Condition::InTransaction(0));
+        assert_eq!(sent.await.unwrap().offset(), 1);
+        let options = world.broker(target).consumer().assign([("orders", 0)]);
+        let options = options.start_at(crate::StartAt::Offset(99));
+        let mut consumer = options
+            .reset_beyond_end(crate::Reset::Latest)
+            .build()
+            .unwrap();
+        for _ in 0..5 {
+            assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
+            sleep(100).await;
+        }
+        assert_eq!(consumer.position(("orders", 0)).unwrap(), 1);
+    });
+}
+
+#[test]
 fn readers_wait_for_the_marker_with_and_without_a_replica() {
     Runtime::with_seed(1).block_on(async {
         let mut world = World::with_orders().await;
