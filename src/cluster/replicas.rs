@@ -18,6 +18,7 @@ use crate::cluster::transport::Lane;
 use crate::cluster::types::{Types, on_disk};
 use crate::disk::Directory;
 use crate::error::unless;
+use crate::log::Log;
 use crate::replication::{CATALOG, Command, data_shards, diverged, shard_of};
 use crate::{Activity, Error, ErrorKind, Result};
 use openraft::type_config::TypeConfigExt;
@@ -221,6 +222,11 @@ impl Replicas {
         let delete = move || {
             // Copied records may still arrive, and a checkpoint may be running.
             machine.stop();
+            // Waiting readers turn to the leader now, also if the files cannot be removed.
+            for log in open_logs(&broker.upgrade()?, number)? {
+                log.abandon();
+                log.bounds.wake_all();
+            }
             // The files are removed one by one. Rename first, so that what a crash leaves is not
             // taken for a replica.
             directory.rename(&number.to_string(), &format!("{number}{OLD}"))?;
@@ -423,15 +429,21 @@ impl Replicas {
     /// Makes all open partitions of a shard fail with `error`.
     fn stop_partitions(&self, shard: u32, error: &Error) -> Result<()> {
         let (broker, error) = (self.context.broker.upgrade()?, poisoned(error));
-        for topic in broker.open_topics()? {
-            let logs = topic
-                .open_logs()
-                .into_iter()
-                .filter(|log| shard_of(topic.id(), log.id.partition) == shard);
-            logs.for_each(|log| ReplicaLog(log).stop(&error));
+        for log in open_logs(&broker, shard)? {
+            ReplicaLog(log).stop(&error);
         }
         Ok(())
     }
+}
+
+/// The logs of a shard that are open on this broker.
+fn open_logs(broker: &Broker, shard: u32) -> Result<Vec<Arc<Log>>> {
+    let mut logs = Vec::new();
+    for topic in broker.open_topics()? {
+        let is_in_shard = |log: &Arc<Log>| shard_of(topic.id(), log.id.partition) == shard;
+        logs.extend(topic.open_logs().into_iter().filter(is_in_shard));
+    }
+    Ok(logs)
 }
 
 /// Removes the renamed directory of a deleted replica, and empties its partitions.

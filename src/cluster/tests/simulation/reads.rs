@@ -201,3 +201,26 @@ fn a_waiting_reader_hears_that_its_topic_was_deleted() {
         assert_eq!(error.kind(), ErrorKind::Closed);
     });
 }
+
+#[test]
+fn a_waiting_reader_turns_to_the_leader_if_its_replica_cannot_be_deleted() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let (source, target) = world.add_broker().await;
+        // Its partition 0 belongs to shard 2, and is emptied after that of `orders`.
+        let node = world.node(source);
+        node.context.submit(create("prices", 4)).await.unwrap();
+        let log = world.partition(source, "prices");
+        let waiting = Types::spawn(log.read(0).readable());
+        let orders = world.disk(source).root().open_directory("orders").unwrap();
+        orders.create("0~new").unwrap();
+        node.controller
+            .move_replica(2, source, target)
+            .await
+            .unwrap();
+        until("the replica is gone", || !node.shards.has_replica(2)).await;
+        log.append([Record::new("42")]).await.unwrap();
+        let woken = Types::timeout(Duration::from_secs(3), waiting).await;
+        woken.unwrap().unwrap().unwrap();
+    });
+}
