@@ -166,7 +166,8 @@ impl<T: ?Sized> Table<T> {
 
     /// Reads all records that were stored before this call.
     ///
-    /// The table then has every record that a receipt has confirmed.
+    /// The table then has every record that a receipt has confirmed, in a cluster also on another
+    /// broker. For that it asks the leaders, and fails with `Unavailable` if one does not respond.
     ///
     /// If the table was not updated for so long that it has missed tombstones, it is read again from the start of the topic.
     ///
@@ -184,7 +185,7 @@ impl<T: ?Sized> Table<T> {
             self.partitions
                 .push(Part::new(self.topic.partition(number)?));
         }
-        Partition::ask_leaders(self.partitions.iter().map(|part| &part.log))?;
+        Partition::confirm_offsets(self.partitions.iter().map(|part| &part.log))?;
         for (number, part) in (0..).zip(&mut self.partitions) {
             part.update(&*self.decode)?;
             if part.start > 0 && !std::mem::replace(&mut self.has_warned, true) {

@@ -1340,6 +1340,27 @@ impl Partition {
         result
     }
 
+    /// Like [`Partition::ask_leaders`], but waits as long as a read would, and accepts no replica
+    /// in place of a leader. Afterwards the known offsets cover all acknowledged records.
+    ///
+    /// # Errors
+    /// `Unavailable` if a leader does not respond.
+    pub(crate) fn confirm_offsets<'a>(
+        partitions: impl IntoIterator<Item = &'a Self>,
+    ) -> Result<()> {
+        let begin = |partition: &'a Self| match &partition.0 {
+            Target::Routed(routed) if routed.may_block() => {
+                Some((routed, routed.offsets(OffsetQuery::Ends)))
+            }
+            _ => None,
+        };
+        let queries: Vec<_> = partitions.into_iter().filter_map(begin).collect();
+        for (routed, query) in queries {
+            routed.block_on(&query)?;
+        }
+        Ok(())
+    }
+
     /// Like [`Partition::offsets`], but a replica in this process answers at once, if there is one.
     pub(crate) fn nearest_offsets(&self, query: OffsetQuery) -> Receipt<Offsets> {
         match &self.0 {

@@ -282,9 +282,14 @@ impl Routed {
         self.known()
     }
 
+    /// `false` if the caller's thread also runs the route, so that no response could arrive.
+    pub(super) fn may_block(&self) -> bool {
+        !self.route.timeout().is_zero()
+    }
+
     /// Sends a query, unless the caller could not wait for the response anyway.
     pub(super) fn begin_refresh(&self, query: OffsetQuery) -> Option<Receipt<Offsets>> {
-        let is_useful = self.ensure_open().is_ok() && !self.route.timeout().is_zero();
+        let is_useful = self.ensure_open().is_ok() && self.may_block();
         (is_useful && self.route.is_responsive()).then(|| self.route.offsets(query))
     }
 

@@ -600,6 +600,22 @@ fn a_broker_reads_more_than_fits_on_its_disk() {
     assert_eq!(log.verify().unwrap_err().kind(), ErrorKind::Unavailable);
 }
 
+/// Its replica cannot tell what the other brokers have acknowledged meanwhile.
+#[test]
+fn a_table_is_not_updated_while_its_broker_is_cut_off() -> Result<()> {
+    let (_network, servers) = three();
+    let prices = servers[0]
+        .broker
+        .create_topic("prices", TopicOptions::new())?;
+    let mut table = annals::Table::open(&prices)?;
+    servers[0].is_silent.store(true, Ordering::Relaxed);
+    let updating = thread::spawn(move || table.update());
+    thread::sleep(Duration::from_secs(3));
+    assert!(!updating.is_finished());
+    servers[0].is_silent.store(false, Ordering::Relaxed);
+    updating.join().unwrap()
+}
+
 #[test]
 fn each_broker_knows_the_end_that_another_one_has_acknowledged() -> Result<()> {
     let (_network, servers) = three();
