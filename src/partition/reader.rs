@@ -202,7 +202,10 @@ impl Reader {
     pub(crate) fn try_next(&mut self) -> Result<Option<Records>> {
         match &mut self.0 {
             Source::Log(reader) => reader.try_next(),
-            Source::Routed(reader) => reader.read(AtEnd::Wait),
+            Source::Routed(reader) => {
+                reader.until = u64::MAX;
+                reader.read(AtEnd::Wait)
+            }
         }
     }
 
@@ -370,6 +373,8 @@ impl RoutedReader {
         // A reader that has failed, or belongs to an earlier replica, is not used again.
         let kept = self.local.take().filter(|reader| reader.reads(log));
         let mut reader = kept.unwrap_or_else(|| {
+            // A replica does not know how far the log that it has copied was compacted.
+            self.replaced_to = self.replaced_to.max(log.bounds.end());
             LogReader::new(log, self.position)
                 .level(REPLICA_LEVEL)
                 .isolation(self.isolation)

@@ -179,6 +179,10 @@ fn a_reader_misses_no_tombstone_when_its_replica_goes_and_comes() {
 
         controller.move_replica(2, target, source).await.unwrap();
         until("the replica is back", has_replica).await;
+        // The new replica may have copied a log in which later records had replaced this one.
+        let mut early = log.read(2);
+        early.next_before(3).unwrap();
+        assert_eq!(early.replaced_to(), 22);
         log.append([Record::new("2").key("plum")]).await.unwrap();
         assert_eq!(reader.next().unwrap().unwrap().len(), 1);
         table.update().unwrap();
