@@ -207,6 +207,7 @@ impl Routed {
     }
 
     pub(super) fn wait_for_room(&self, timeout: Duration) -> Result<()> {
+        self.shared.check_writable()?;
         self.route.wait_for_room(timeout)
     }
 
@@ -218,6 +219,8 @@ impl Routed {
 
     /// Returns the new start.
     pub(super) fn delete_records(&self, before: u64) -> Result<u64> {
+        // A forked child has no thread that would send the command.
+        self.shared.check_writable()?;
         self.route.delete_records(before).wait()?;
         self.note(before..before);
         Ok(self.start())

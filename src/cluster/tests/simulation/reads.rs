@@ -228,3 +228,18 @@ fn a_waiting_reader_turns_to_the_leader_if_its_replica_cannot_be_deleted() {
         woken.unwrap().unwrap().unwrap();
     });
 }
+
+/// A forked child is in this state. No thread would ever send its commands.
+#[test]
+fn a_process_that_does_not_own_the_directory_sends_nothing() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let log = world.partition(1, "orders");
+        let sealed = crate::log::producer_state::tests::plain(&[("key", "value")]);
+        world.broker(1).owned_directory().unwrap().1.release();
+        let sent = log.append_sealed(sealed, Durability::Durable, Condition::None);
+        let at_once = sent.finish(Some(std::task::Waker::noop()));
+        assert_eq!(at_once.unwrap_err().kind(), ErrorKind::Closed);
+        assert_eq!(log.delete_records(1).unwrap_err().kind(), ErrorKind::Closed);
+    });
+}
