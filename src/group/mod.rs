@@ -454,9 +454,10 @@ impl Groups {
             });
             logs.push(log);
         }
-        // In a cluster, ask for all ends at once. Without a response, the last known ends count.
-        let _ = Partition::ask_leaders(logs.iter().flatten());
+        // In a cluster, ask for all ends at once. Without a response, only a replica knows one.
+        let is_known = Partition::ask_leaders(logs.iter().flatten()).is_ok();
         for (partition, log) in group.partitions.iter_mut().zip(logs) {
+            let log = log.filter(|log| is_known || log.has_files());
             partition.log_end_offset = log.map(|log| log.known_offsets().end);
         }
         Ok(group)

@@ -1012,7 +1012,6 @@ impl Partition {
     }
 
     /// Whether the files of the partition are in this process's directory.
-    #[cfg(any(feature = "http", all(test, feature = "cluster-simulation")))]
     pub(crate) fn has_files(&self) -> bool {
         match &self.0 {
             Target::Local(_) => true,

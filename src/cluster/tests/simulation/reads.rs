@@ -243,3 +243,21 @@ fn a_process_that_does_not_own_the_directory_sends_nothing() {
         assert_eq!(log.delete_records(1).unwrap_err().kind(), ErrorKind::Closed);
     });
 }
+
+/// The simulation cannot block for a response, so no leader responds in time.
+#[test]
+fn a_broker_that_does_not_know_the_end_reports_no_lag() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let (source, target) = world.add_broker().await;
+        let options = world.broker(source).consumer().group("billing");
+        let consumer = options.assign([("orders", 0)]).build().unwrap();
+        consumer.commit_offsets([(("orders", 0), 0)]).await.unwrap();
+        sleep(300).await;
+        let lags = [source, target].map(|number| {
+            let group = world.broker(number).describe_group("billing").unwrap();
+            group.partitions[0].lag()
+        });
+        assert_eq!(lags, [Some(1), None]);
+    });
+}
