@@ -163,6 +163,10 @@ mod health;
 pub mod http;
 #[cfg(feature = "kafka")]
 pub mod kafka;
+#[cfg_attr(
+    not(feature = "cluster"),
+    allow(dead_code, reason = "only replicas and servers pass whole batches on")
+)]
 mod log;
 mod partition;
 mod producer;

@@ -20,7 +20,7 @@ use crate::disk::Directory;
 use crate::error::{Reason, unless};
 use crate::health::Activity;
 use crate::log::journal::PartitionKey;
-use crate::log::{Cleanup, Log, Shared, belongs_to_annals, is_internal_name};
+use crate::log::{Cleanup, Log, Shared, belongs_to_annals, follow, is_internal_name};
 use crate::partition::{Partition, Route};
 use crate::record::TopicPartition;
 use crate::settings::TopicOptions;
@@ -430,13 +430,8 @@ impl Topic {
             if let Some(journal) = inner.shared.journal.get() {
                 journal.admit(&opened, key);
             }
-            if let Some(follower) = &opened.follower {
-                let (directory, id) = (inner.directory.clone(), inner.id);
-                follower.watch_topic(Box::new(move || has_id(&*directory, id)));
-                if !has_id(&*inner.directory, inner.id)? {
-                    bail!(NotFound, "the topic was deleted");
-                }
-            }
+            let (directory, topic_id) = (inner.directory.clone(), inner.id);
+            follow::watch_topic(&opened, move || has_id(&*directory, topic_id))?;
             // Another thread may be at work on it, and the next call opens the files again.
             self.sync_names().inspect_err(|_| opened.abandon())?;
             Ok(opened)
@@ -586,7 +581,7 @@ impl Topic {
         let routed = self.routed_partitions();
         let unreported = routed.iter().try_for_each(Partition::report_error);
         open.into_iter()
-            .map(|log| log.close().map(drop))
+            .map(|log| Partition::local(log.clone()).close_if_open().map(drop))
             .fold(unreported, Result::and)
     }
 

@@ -327,7 +327,7 @@ impl Pass {
                 clean_bytes += bytes;
             }
         }
-        // Replicas keep their tombstones: a broker that was away for long still needs them.
+        // With an external cleanup, tombstones stay: a log that is far behind still needs them.
         let may_purge = state.purge_to > 0 && log.shared.cleanup == Cleanup::Own;
         let since = Duration::from_secs(log.time().saturating_sub(state.purge_since).into());
         let is_purge = may_purge && since > tombstone_age;
@@ -794,7 +794,7 @@ pub(super) fn decode(frames: &Frames) -> Result<Records> {
     frames.decode(&TopicPartition::default())
 }
 
-#[cfg(all(test, feature = "cluster", feature = "sim"))]
+#[cfg(all(test, feature = "sim"))]
 mod tests {
     use super::*;
     use crate::clock::Clock;

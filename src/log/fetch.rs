@@ -1,9 +1,5 @@
 //! Reading whole batches as they are stored, and looking up offsets, for a party that passes them
-//! on: a server, or another replica.
-#![cfg_attr(
-    not(feature = "cluster"),
-    allow(dead_code, reason = "only servers use it")
-)]
+//! on: a server, or another log.
 
 use crate::Result;
 use crate::log::{Log, lookup};

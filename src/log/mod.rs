@@ -16,7 +16,8 @@
 //! | the bytes that a sync of several logs has made durable | [`journal::Journal`] |
 //! | open, stopped or closed | [`Monitor`] |
 //! | errors that no caller has seen | [`UnreportedErrors`] |
-//! | reading while another process writes | [`Follower`] |
+//! | batches that linger in producers | [`OpenBatches`] |
+//! | whether this process writes, or follows another one | [`Role`] |
 //! | limits of the whole broker | the budgets in [`Shared`] |
 //!
 //! # Lock order
@@ -47,7 +48,7 @@ mod budget;
 mod clock;
 mod compaction;
 mod fetch;
-mod follow;
+pub(crate) mod follow;
 pub(crate) mod journal;
 mod lag;
 pub(crate) mod lookup;
@@ -76,9 +77,9 @@ pub(crate) use recovery::Plan;
 pub use recovery::RecoveryReport;
 pub(crate) use settings::{INTERNAL_PREFIX, LiveSettings, belongs_to_annals, is_internal_name};
 pub(crate) use shared::{Cleanup, Shared, SharedOptions};
-pub(crate) use unreported::UnreportedErrors;
+pub(crate) use unreported::{OpenBatches, UnreportedErrors};
 
-use crate::disk::{Directory, File};
+use crate::disk::Directory;
 use crate::error::unless;
 use crate::health::{Activity, Monitor, queue_event};
 use crate::receipt::{Appended, Durability, DurableLog};
@@ -92,14 +93,14 @@ use crate::{Error, ErrorKind, Result};
 use bounds::{Bounds, History};
 use budget::Blocked;
 use clock::{LogClock, MaintenanceTimer};
-use follow::Follower;
+use follow::Role;
 use parking_lot::{Mutex, MutexGuard};
 use producer_state::ProducerState;
 use producers::Admission;
 use reserve::PAGE_LEN;
 use segments::{Extent, SegmentFacts, SegmentSet};
 use state::StateFile;
-use std::sync::atomic::AtomicU64;
+
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 use std::time::Duration;
@@ -132,15 +133,13 @@ pub(crate) struct Log {
     timer: MaintenanceTimer,
     pub(crate) health: Arc<Monitor>,
     pub(crate) unreported: UnreportedErrors,
-    /// How many producers have a batch for this log that they have not appended yet.
-    pub(crate) open_batch_count: AtomicU64,
-    /// Present if the log is open for reading only.
-    pub(crate) follower: Option<Follower>,
+    pub(crate) open_batches: OpenBatches,
+    role: Role,
 }
 
 /// Opening, health and closing.
 impl Log {
-    /// Opens or creates the log. It is open for reading only if `shared` has no lock.
+    /// Opens or creates the log. Its [`Role`] follows from `shared`.
     pub(crate) fn open(
         directory: Arc<dyn Directory>,
         id: TopicPartition,
@@ -169,14 +168,11 @@ impl Log {
             timer: MaintenanceTimer::new(now),
             health: shared.health().for_partition(&id),
             unreported: UnreportedErrors::default(),
-            open_batch_count: AtomicU64::new(0),
-            follower: shared.lock.is_none().then(Follower::default),
+            open_batches: OpenBatches::default(),
+            role: Role::of(shared),
             id,
         });
-        match log.follower {
-            Some(_) => log.refresh()?,
-            None => log.recover_at_open()?,
-        }
+        log.load_at_open()?;
         shared.add_log(&log);
         Ok(log)
     }
@@ -328,14 +324,9 @@ impl Log {
         Ok(())
     }
 
-    /// Syncs and closes the log. Returns `false` if it was closed before.
+    /// Syncs and closes a log that this process writes. Returns `false` if it was closed before.
     pub(crate) fn close(&self) -> Result<bool> {
-        self.shared.check()?;
-        if self.follower.is_some() {
-            self.abandon();
-            self.bounds.wake_all();
-            return Ok(true);
-        }
+        self.shared.check_writable()?;
         compaction::before_close(self);
         let mut upkeep = self.lock_upkeep();
         let synced = self.sync_and_retain(&mut upkeep);
@@ -631,10 +622,6 @@ impl Log {
 }
 
 /// Taking over the batches of another log.
-#[cfg_attr(
-    not(feature = "cluster"),
-    allow(dead_code, reason = "no other log exists")
-)]
 impl Log {
     /// Stores a verified batch that has its offset, and room for a frame in front. It is durable
     /// elsewhere, so it counts as durable here. Does nothing if the log has its offsets already.
@@ -852,40 +839,6 @@ impl Log {
 
 /// Reading.
 impl Log {
-    /// Catches up with the writer, if that is another process.
-    pub(crate) fn refresh(&self) -> Result<()> {
-        self.shared.check()?;
-        match &self.follower {
-            Some(follower) => follower.refresh(self),
-            None => Ok(()),
-        }
-    }
-
-    /// Calls `read`, and calls it again if another process has changed the files meanwhile.
-    #[inline]
-    fn retry_if_files_changed<T>(&self, mut read: impl FnMut() -> Result<T>) -> Result<T> {
-        match &self.follower {
-            Some(follower) => follower.retry_if_files_changed(self, read),
-            None => read(),
-        }
-    }
-
-    /// Fails if records may be missing at the end. A writer does not open such a log.
-    fn ensure_end_is_known(&self) -> Result<()> {
-        match &self.follower {
-            Some(follower) => follower.ensure_end_is_known(self),
-            None => Ok(()),
-        }
-    }
-
-    /// Fails if another process has deleted the topic.
-    fn ensure_same_topic(&self) -> Result<()> {
-        match &self.follower {
-            Some(follower) => follower.ensure_same_topic(self),
-            None => Ok(()),
-        }
-    }
-
     /// Whether a reader at `level` finds a record at `offset` or later. If not, registers `waker`.
     pub(crate) fn poll_readable(
         &self,
@@ -910,23 +863,19 @@ impl Log {
         let is_written = is_written
             && (isolation == Isolation::ReadUncommitted || self.bounds.poll_stable(offset, waker));
         self.ensure_healthy()?;
-        if self.follower.is_some() {
-            let is_readable = is_written
-                && (level == Durability::Written || self.bounds.poll(level, next_offset, waker));
-            if !is_readable {
-                self.schedule(follow::POLL_INTERVAL);
-            }
-            return Ok(is_readable);
+        let is_readable = match level {
+            Durability::Durable if is_written => match self.poll_durable(&records, waker) {
+                Err(_) if self.bounds.has_lost(&records) => {
+                    return self.poll_readable(offset, level, isolation, waker);
+                }
+                result => result?,
+            },
+            _ => is_written,
+        };
+        if !is_readable {
+            self.watch_files();
         }
-        if !is_written || level == Durability::Written {
-            return Ok(is_written);
-        }
-        match self.wait_durable(&records, Some(waker)) {
-            Err(_) if self.bounds.has_lost(&records) => {
-                self.poll_readable(offset, level, isolation, waker)
-            }
-            result => result,
-        }
+        Ok(is_readable)
     }
 
     /// Whether a read from `offset` on that has met transactions has to be repeated, because they
@@ -934,19 +883,7 @@ impl Log {
     #[cold]
     fn has_misjudged_transactions(&self, offset: u64) -> bool {
         // A deletion removes aborted transactions from the index.
-        offset < self.bounds.start() || self.follower.is_some() && self.producer_state.begin_use()
-    }
-
-    /// Records before this offset may have replaced earlier ones, which compaction has removed.
-    pub(crate) fn replaced_to(&self) -> u64 {
-        match self.follower {
-            // The writer may have compacted all segments but the last.
-            Some(_) => self
-                .segments
-                .last()
-                .map_or(0, |(base_offset, _)| base_offset),
-            None => self.history.replaced_to(),
-        }
+        offset < self.bounds.start() || self.discover_producers()
     }
 
     /// The segment that holds `offset`.
@@ -969,26 +906,7 @@ impl Log {
         let found = self
             .shared
             .with_files(|| self.segments.find(offset, extent, open))?;
-        found.ok_or_else(|| {
-            let start = self.bounds.start();
-            // A writer does not open a log whose first file is missing.
-            if offset >= start && self.follower.is_some() {
-                error!(Corrupt, "the file with offset {offset} is missing")
-            } else {
-                error!(
-                    OutOfRange,
-                    "offset {offset} was deleted: the log starts at {start}"
-                )
-            }
-        })
-    }
-
-    /// Opens the file of a segment, for writing unless the log is open for reading only.
-    fn open_file(&self, name: Name) -> Result<Arc<dyn File>> {
-        match self.follower {
-            Some(_) => self.directory.open_read_only(&name.to_string()),
-            None => self.directory.open(&name.to_string()),
-        }
+        found.ok_or_else(|| self.missing_segment(offset))
     }
 
     /// The size and the times of a segment. The caller must not hold the writer lock.
@@ -1107,7 +1025,7 @@ impl Log {
         if !self.has_open_files() {
             return false;
         }
-        let can_write = || self.follower.is_none() && !self.refuses_writes();
+        let can_write = || self.shared.check_writable().is_ok() && !self.refuses_writes();
         let is_sealed = can_write() && upkeep.seal_and_close().is_ok();
         let mut writer = self.writer.lock();
         if !is_sealed && !can_write() {
@@ -1117,14 +1035,8 @@ impl Log {
         writer.is_idle()
     }
 
-    /// Does the background work that is due. Returns when there will be more to do.
-    pub(crate) fn maintain(&self) -> Result<Option<Duration>> {
-        self.shared.check()?;
-        if self.follower.is_some() {
-            // Each waiting caller refreshes the log by itself.
-            self.bounds.wake_all();
-            return Ok(None);
-        }
+    /// The part of [`Log::maintain`] that changes files.
+    fn maintain_files(&self) -> Result<Option<Duration>> {
         self.shared.check_writable()?;
         let is_durable = self.sync_through_journal(self.bounds.end());
         let mut upkeep = self.lock_upkeep_for_write()?;
@@ -1205,7 +1117,7 @@ impl Work for Log {
             // The disk is full, or too many files are open.
             Err(_) => self.schedule(SYNC_DELAY),
         }
-        if self.refuses_writes() || self.follower.is_some() {
+        if self.refuses_writes() {
             self.bounds.wake_all();
         } else {
             self.bounds.wake(Durability::Written);

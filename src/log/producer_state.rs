@@ -196,16 +196,18 @@ fn visit_batches(
 
 /// Handles batches that a replay has not found before the offset `end`.
 fn note_gap(log: &Log, state: &State, end: u64) -> Result<()> {
-    if log.follower.is_none() {
+    // The writer empties files that it has replaced or deleted. The caller tries again.
+    if log.has_foreign_change(state)? {
+        bail!(NotFound, "the file before offset {end} was replaced");
+    }
+    // Only the process that writes reports damage as an event.
+    if log.shared.check_writable().is_ok() {
         queue_event!(
             warn,
             log.health,
             before_offset = end,
             "batches are damaged, so what they said about producers and transactions is unknown"
         );
-    } else if StateFile::read(log.directory.clone())?.get() != *state {
-        // The writer empties files that it has replaced or deleted. The caller tries again.
-        bail!(NotFound, "the file before offset {end} was replaced");
     }
     Ok(())
 }
@@ -259,7 +261,6 @@ impl ProducerState {
         begins_aborted || self.current.lock().producers.needs(batch)
     }
 
-    #[cfg(feature = "cluster")]
     pub(crate) fn producers(&self) -> Producers {
         self.current.lock().producers.clone()
     }
@@ -311,7 +312,7 @@ fn replace_snapshot(log: &Log, state: &State) -> Result<Option<u64>> {
     let this = &log.producer_state;
 
     let mut snapshot = std::mem::take(&mut *this.current.lock());
-    let can_continue = log.follower.is_some()
+    let can_continue = log.loads_incrementally()
         && snapshot.next_offset > 0
         && !snapshot.has_gap
         && snapshot.fits(log, state)
@@ -355,7 +356,7 @@ fn read_or_discard(log: &Log, state: &State) -> Result<Option<Snapshot>> {
         });
         return Ok(Some(snapshot));
     }
-    if log.follower.is_none() {
+    if log.shared.check_writable().is_ok() {
         // If an older backup was copied over the log, the file could fit again as the log grows.
         log.directory.remove(NAME)?;
         log.directory.sync()?;
@@ -394,7 +395,7 @@ pub(super) fn maintain(upkeep: &mut UpkeepGuard<'_>) -> Result<()> {
     if !this.is_used() {
         return Ok(());
     }
-    // In a cluster, the leader decides for all replicas.
+    // Otherwise the owner of the log says when producers are forgotten.
     if log.shared.cleanup == Cleanup::Own
         && let Some(offset) = this.expired_before(log.time())
     {

@@ -4,8 +4,8 @@
 //! A producer numbers its records in each partition, and sends a batch again if it gets no answer.
 //! The partition stores each batch once, and in the order of the numbers.
 //!
-//! [`Producers`] is plain data. Whoever gives out the offsets checks batches against it: the log on
-//! a single broker, and the shard's state in a cluster.
+//! [`Producers`] is plain data. The party that gives out the offsets checks batches against it.
+//! That is the log, unless its batches arrive with their offsets.
 
 use crate::Result;
 use crate::error::Reason;
@@ -67,7 +67,6 @@ pub(crate) struct ProducerDescription {
 }
 
 impl Producers {
-    #[cfg(feature = "cluster")]
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -212,8 +212,7 @@ impl LogReader {
             return Ok(end);
         }
         if (log.bounds.durable()..end).contains(&self.position)
-            && log.follower.is_none()
-            && unless(ErrorKind::OutOfRange, log.block_until_durable(end))?.is_none()
+            && unless(ErrorKind::OutOfRange, log.sync_for_reader(end))?.is_none()
         {
             // The log was truncated meanwhile.
             return self.visible_end();
@@ -309,9 +308,7 @@ impl LogReader {
                 Some(records) => {
                     self.position = records.next_offset().unwrap_or(self.position);
                     if !records.is_empty() {
-                        // Batches that were read ahead can be lost until they are durable, and a
-                        // follower may not learn of that.
-                        if log.follower.is_none() || segment.next_offset() <= log.bounds.durable() {
+                        if log.can_keep_read_ahead(segment) {
                             *kept = cursor;
                         }
                         self.purges = purges;

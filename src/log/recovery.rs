@@ -501,12 +501,10 @@ fn refuse_others(directory: &dyn Directory, names: &[String]) -> Result<()> {
             .is_ok_and(|names| names.iter().any(|name| name == "topic"))
     };
     for name in names.iter().filter(|name| Name::parse(name).is_none()) {
-        if name == "topic"
-            || name == "~cluster"
-            || directory
-                .open_directory(name)
-                .is_ok_and(|topic| has_settings(&*topic))
-        {
+        // The names of a broker's own directories begin with a tilde.
+        let is_of_broker =
+            |inner: Arc<dyn Directory>| name.starts_with('~') || has_settings(&*inner);
+        if name == "topic" || directory.open_directory(name).is_ok_and(is_of_broker) {
             bail!(
                 InvalidInput,
                 "{path} is a broker or a topic, and no single partition: open the broker with `Broker::open`"

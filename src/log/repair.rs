@@ -13,7 +13,7 @@ use crate::log::{Log, LogReader, Shared, SharedOptions};
 use crate::receipt::Durability;
 use crate::record::{BatchRef, FRAME_LEN, Isolation, TopicPartition, empty_batch};
 use crate::schedule::{self, Maintenance};
-use crate::segment::{Damage, Frames, HEADER_LEN, Name, Segment, TrailingBytes};
+use crate::segment::{Damage, Frames, HEADER_LEN, Name, Segment};
 use crate::settings::TopicOptions;
 use crate::{ErrorKind, Result};
 use std::cmp::Reverse;
@@ -28,9 +28,7 @@ pub(crate) fn verify(log: &Arc<Log>, progress: &mut dyn FnMut(u64)) -> Result<Ve
         if damage.is_empty() {
             break;
         }
-        if let Some(follower) = &log.follower {
-            follower.forget_tails(log);
-        }
+        log.forget_tails();
         let before = log.lock_upkeep().state.get();
         let again = find_damage(log, progress)?;
         damage.retain(|damage| again.iter().any(|other| other.offset == damage.offset));
@@ -118,11 +116,8 @@ fn find_damage(log: &Arc<Log>, progress: &mut dyn FnMut(u64)) -> Result<Vec<Dama
         damage.extend(damage_without_loss(log)?);
     }
     log.shared.with_files(|| log.ensure_same_topic())?;
-    // Records that were truncated meanwhile are not missing. A follower does not know exactly where
-    // the log was truncated.
-    if log.follower.is_none()
-        && let Some(end) = log.bounds.truncations.read().since(truncations)
-    {
+    // Records that were truncated meanwhile are not missing.
+    if let Some(end) = log.exact_truncation_since(truncations) {
         damage.retain(|damage| damage.offset < end);
     }
     Ok(damage)
@@ -182,20 +177,8 @@ fn damage_without_loss(log: &Arc<Log>) -> Result<Option<Damage>> {
 /// The end of the log, or `None` if it ends before damage.
 fn sound_end(log: &Log) -> Result<Option<u64>> {
     let upkeep = log.lock_upkeep();
-    if upkeep.damage.is_some() {
-        return Ok(None);
-    }
-    // The writer is about to cut off what lies behind a truncation.
-    let may_look = log.follower.is_some() && upkeep.state.get().cut_at.is_none();
-    let active = log.writer.lock().active().cloned();
-    let (Some(last), true) = (active, may_look) else {
-        return Ok(Some(log.bounds.end()));
-    };
-    // A refresh ignores the bytes after the end, because the writer may be appending there. If they
-    // look damaged and a second scan finds a new batch, that was an append in progress.
-    let (end, is_damaged) = (last.end(), last.trailing_bytes()? == TrailingBytes::Synced);
-    last.scan(None, u64::MAX)?;
-    Ok((!is_damaged || last.end() > end).then(|| log.bounds.end()))
+    let is_damaged = upkeep.damage.is_some() || log.has_damage_after_end(&upkeep)?;
+    Ok((!is_damaged).then(|| log.bounds.end()))
 }
 
 /// Reads all files of a log in the order of their offsets, and goes on behind damage.

@@ -33,7 +33,7 @@ pub(super) fn apply(upkeep: &mut UpkeepGuard<'_>) -> Result<Option<Duration>> {
     let log = upkeep.log;
     let retention = log.settings.get().retention;
     if retention == Retention::Forever || log.shared.cleanup == Cleanup::External {
-        // The leader decides for all replicas. A replica still has to store its clock regularly.
+        // A log that is told what to delete still has to store its clock regularly.
         return Ok(retention.age());
     }
     // Read first, so that records which are appended from now on stay.
@@ -64,7 +64,6 @@ pub(super) fn apply(upkeep: &mut UpkeepGuard<'_>) -> Result<Option<Duration>> {
 }
 
 /// The offset before which `retention` keeps no records.
-#[cfg(feature = "cluster")]
 pub(crate) fn expired_before(log: &Log, retention: Retention) -> Result<u64> {
     // If compaction merged segments now, the merged one would be counted several times.
     let _upkeep = log.lock_upkeep_for_write()?;

@@ -92,7 +92,7 @@ pub(crate) struct Shared {
     pub(super) files: FileBudget,
     pub(super) unsynced: UnsyncedBudget,
     pub(super) space: SpaceBudget,
-    /// Present if these logs are written by a broker without a cluster.
+    /// Present if these logs share their syncs.
     pub(crate) journal: OnceLock<Arc<Journal>>,
     /// Present if this process only reads the logs of a broker.
     pub(crate) journal_view: OnceLock<JournalView>,
@@ -179,7 +179,7 @@ impl Shared {
 
     pub(super) fn add_log(&self, log: &Arc<Log>) {
         add_weak(&self.logs, log);
-        if self.limits_space() && self.lock.is_some() {
+        if self.limits_space() && self.check_writable().is_ok() {
             let sizes = log.all_facts().into_iter().map(|facts| Ok(facts?.bytes));
             match sizes.sum::<Result<u64>>() {
                 Ok(bytes) => self.space.add(bytes),

@@ -1,9 +1,11 @@
-//! The errors of appends that no caller has seen yet. A flush or a close returns them.
+//! What appends have left unsettled: errors that no caller has seen, and batches that linger.
 
 use crate::receipt::FirstError;
 use crate::{Error, Result};
 use parking_lot::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
+/// The errors of appends that no caller has seen yet. A flush or a close returns them.
 #[derive(Default)]
 pub(crate) struct UnreportedErrors {
     /// The first error of an append whose receipt was dropped. The receipts share it.
@@ -40,5 +42,25 @@ impl UnreportedErrors {
         let of_receipt = self.of_receipts.lock().unreported.take();
         let error = of_receipt.or_else(|| self.of_producers.lock().first.take());
         error.map_or(Ok(()), Err)
+    }
+}
+
+/// Counts the batches that producers have begun for a log, and have not appended yet.
+#[derive(Default)]
+pub(crate) struct OpenBatches(AtomicU64);
+
+impl OpenBatches {
+    pub(crate) fn open(&self) {
+        self.0.fetch_add(1, SeqCst);
+    }
+
+    /// Ends [`OpenBatches::open`], after the batch was appended or has failed.
+    pub(crate) fn close(&self) {
+        let before = self.0.fetch_sub(1, SeqCst);
+        debug_assert!(before > 0, "no batch was open");
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.load(SeqCst) == 0
     }
 }

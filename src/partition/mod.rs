@@ -1,8 +1,8 @@
 //! The public handle of a log.
 //!
-//! A partition is a [`Log`] in a directory of this process, or it is [`Routed`] to the party that
-//! gives out its offsets. Only this module tells the two apart: nothing below it knows of routes,
-//! and nothing above it knows where the records are.
+//! A partition is a [`Log`] that this process writes, a log that it [follows](follow) while another
+//! process writes, or it is [`Routed`] to the party that gives out its offsets. Nothing below this
+//! module knows of routes, and nothing above it knows where the records are.
 
 mod options;
 mod reader;
@@ -20,7 +20,8 @@ use crate::error::unless;
 use crate::health::{Activity, Health, Monitor};
 use crate::log::{
     FetchLimits, Fetched, LiveSettings, Log, OffsetQuery, Offsets, ProducerDescription,
-    RecoveryReport, Shared, UnreportedErrors, belongs_to_annals, is_internal_name, lookup, repair,
+    RecoveryReport, Shared, UnreportedErrors, belongs_to_annals, follow, is_internal_name, lookup,
+    repair,
 };
 use crate::receipt::{Appended, Durability, DurableLog, Receipt, Refused, Stored};
 use crate::record::{
@@ -36,7 +37,7 @@ use std::fmt;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+
 use std::task::Waker;
 use std::time::Duration;
 
@@ -69,6 +70,8 @@ pub struct Partition(Target);
 #[derive(Clone)]
 enum Target {
     Local(Arc<Log>),
+    /// Another process writes the log. Its offsets are current only after [`Log::refresh`].
+    Follower(Arc<Log>),
     Routed(Arc<Routed>),
 }
 
@@ -259,7 +262,7 @@ impl Partition {
     #[inline]
     pub fn append_batch(&self, batch: &mut Batch) -> Receipt {
         match &self.0 {
-            Target::Local(log) => match store(log, batch, None) {
+            Target::Local(log) | Target::Follower(log) => match store(log, batch, None) {
                 Ok(records) => appended(log, log.settings.durability(), records),
                 Err(error) => self.refused(error, Condition::None),
             },
@@ -280,13 +283,15 @@ impl Partition {
         }
         let condition = || expected_end.map_or(Condition::None, Condition::EndsAt);
         match &self.0 {
-            Target::Local(log) => match store(log, &mut batch, expected_end) {
-                Ok(records) => {
-                    batch.keep_as_spare();
-                    appended(log, durability, records)
+            Target::Local(log) | Target::Follower(log) => {
+                match store(log, &mut batch, expected_end) {
+                    Ok(records) => {
+                        batch.keep_as_spare();
+                        appended(log, durability, records)
+                    }
+                    Err(error) => self.refused(error, condition()),
                 }
-                Err(error) => self.refused(error, condition()),
-            },
+            }
             Target::Routed(routed) => self.append_routed(routed, &mut batch, condition()),
         }
     }
@@ -318,7 +323,9 @@ impl Partition {
             return Receipt::done(Err(error));
         }
         let own = match &self.0 {
-            Target::Local(log) => Receipt::appended((), log.clone(), log.bounds.all_appended()),
+            Target::Local(log) | Target::Follower(log) => {
+                Receipt::appended((), log.clone(), log.bounds.all_appended())
+            }
             Target::Routed(routed) => routed.flush(),
         };
         own.into_flush(self.unreported().of_receipts.clone())
@@ -347,7 +354,7 @@ impl Partition {
     /// - `Unavailable`: the records are on other brokers of a cluster, and none has responded.
     pub fn read(&self, from: u64) -> Reader {
         match &self.0 {
-            Target::Local(log) => Reader::of_log(log, from),
+            Target::Local(log) | Target::Follower(log) => Reader::of_log(log, from),
             Target::Routed(routed) => Reader::routed(routed, from),
         }
     }
@@ -363,7 +370,7 @@ impl Partition {
     /// As for [`Partition::read`].
     pub fn last_record(&self) -> Result<Option<Records>> {
         let routed = match &self.0 {
-            Target::Local(log) => return lookup::last_record(log),
+            Target::Local(log) | Target::Follower(log) => return lookup::last_record(log),
             Target::Routed(routed) => routed,
         };
         while let Some((offset, _)) = routed.look_up(OffsetQuery::Last)?.found {
@@ -393,7 +400,9 @@ impl Partition {
     #[doc(alias = "offsetsForTimes")]
     pub fn offset_for_time(&self, timestamp: Timestamp) -> Result<Option<u64>> {
         Ok(match &self.0 {
-            Target::Local(log) => lookup::first_at(log, timestamp)?.map(|(offset, _)| offset),
+            Target::Local(log) | Target::Follower(log) => {
+                lookup::first_at(log, timestamp)?.map(|(offset, _)| offset)
+            }
             Target::Routed(routed) => {
                 let offsets = routed.look_up(OffsetQuery::Time(timestamp.as_millis()))?;
                 offsets.found.map(|(offset, _)| offset)
@@ -422,13 +431,17 @@ impl Partition {
 
     /// The offset of the first record that is not deleted.
     ///
+    /// A broker of a cluster without a replica asks the leader, as for the
+    /// [end](Self::log_end_offset).
+    ///
     #[doc = example!(abc)]
     /// log.delete_records(2)?;
     /// assert_eq!(log.log_start_offset(), 2);
     #[doc = example!(end)]
     pub fn log_start_offset(&self) -> u64 {
         match &self.0 {
-            Target::Local(log) => refreshed(log).bounds.start(),
+            Target::Local(log) => log.bounds.start(),
+            Target::Follower(log) => refreshed(log).bounds.start(),
             Target::Routed(routed) => routed.start(),
         }
     }
@@ -443,7 +456,8 @@ impl Partition {
     #[doc = example!(end)]
     pub fn durable_offset(&self) -> u64 {
         match &self.0 {
-            Target::Local(log) => refreshed(log).bounds.durable(),
+            Target::Local(log) => log.bounds.durable(),
+            Target::Follower(log) => refreshed(log).bounds.durable(),
             Target::Routed(routed) => routed.refresh().end,
         }
     }
@@ -458,7 +472,8 @@ impl Partition {
     #[doc = example!(end)]
     pub fn log_end_offset(&self) -> u64 {
         match &self.0 {
-            Target::Local(log) => refreshed(log).bounds.end(),
+            Target::Local(log) => log.bounds.end(),
+            Target::Follower(log) => refreshed(log).bounds.end(),
             Target::Routed(routed) => routed.refresh().end,
         }
     }
@@ -473,7 +488,8 @@ impl Partition {
     #[doc(alias = "LSO")]
     pub fn last_stable_offset(&self) -> u64 {
         match &self.0 {
-            Target::Local(log) => refreshed(log).bounds.stable_end(Durability::Written),
+            Target::Local(log) => log.bounds.stable_end(Durability::Written),
+            Target::Follower(log) => refreshed(log).bounds.stable_end(Durability::Written),
             Target::Routed(routed) => {
                 routed.refresh();
                 routed.readable_end(Isolation::ReadCommitted)
@@ -560,7 +576,7 @@ impl Partition {
     /// - `Unavailable`: this broker of a cluster has no replica.
     pub fn compact(&self) -> Result<()> {
         self.check_process()?;
-        self.with_files(|log| {
+        self.with_log(|log| {
             let compacted = log.compact();
             log.health.send_events();
             compacted
@@ -592,7 +608,7 @@ impl Partition {
                 .ensure_working(&[Activity::Compaction, Activity::Deletion])
         };
         match &self.0 {
-            Target::Local(log) => maintain(log),
+            Target::Local(log) | Target::Follower(log) => maintain(log),
             Target::Routed(routed) => routed.with_replica(maintain).map(drop),
         }
     }
@@ -642,12 +658,10 @@ impl Partition {
     /// partition was closed before. Also the first error of an append whose receipt was dropped.
     /// `Unsupported` in a cluster: close the broker.
     pub fn close(&self) -> Result<()> {
-        // This broker could not apply the next change.
-        let log = self.own_log("is closed with its broker")?;
-        if log.close()? {
+        if self.close_if_open()? {
             Ok(())
         } else {
-            Err(log.health.refusal())
+            Err(self.monitor().refusal())
         }
     }
 
@@ -665,7 +679,7 @@ impl Partition {
     /// `ReadOnly`: such a handle recovers nothing. `Closed` if the partition was closed, `Poisoned`
     /// if a write has failed.
     pub fn recovery_report(&self) -> Result<RecoveryReport> {
-        self.with_files(|log| log.recovery_report())
+        self.with_log(|log| log.recovery_report())
     }
 
     /// The sizes, offsets and health of the partition at this moment.
@@ -683,6 +697,10 @@ impl Partition {
     pub fn stats(&self) -> Result<PartitionStats> {
         let routed = match &self.0 {
             Target::Local(log) => return stats(log, self.health()),
+            Target::Follower(log) => {
+                let stats = stats(log, self.health())?;
+                return follow::ensure_undamaged(log).map(|()| stats);
+            }
             Target::Routed(routed) => routed,
         };
         let health = self.health();
@@ -714,7 +732,7 @@ impl Partition {
             return Health::default();
         }
         match &self.0 {
-            Target::Local(log) => log.health.snapshot(),
+            Target::Local(log) | Target::Follower(log) => log.health.snapshot(),
             Target::Routed(routed) => routed.health(),
         }
     }
@@ -759,7 +777,7 @@ impl Partition {
     /// # Errors
     /// As for [`Partition::verify`].
     pub fn verify_with_progress(&self, mut progress: impl FnMut(u64)) -> Result<Vec<Damage>> {
-        self.with_files(|log| repair::verify(log, &mut progress))
+        self.with_log(|log| repair::verify(log, &mut progress))
     }
 
     /// Copies all good records of a damaged partition to a new partition.
@@ -837,7 +855,7 @@ impl Partition {
         condition: Condition,
     ) -> Receipt {
         let receipt = match &self.0 {
-            Target::Local(log) => {
+            Target::Local(log) | Target::Follower(log) => {
                 let stored = with_room(log, || log.try_append_sealed(&mut batch, condition));
                 log.bounds.wake_stable();
                 stored.map(|records| appended(log, durability, records))
@@ -856,10 +874,12 @@ impl Partition {
     /// By the receipt, as for [`Partition::read`].
     pub(crate) fn fetch(&self, from: u64, limits: FetchLimits) -> Receipt<Fetched> {
         match &self.0 {
-            Target::Local(log) => Receipt::done(log.fetch(from, limits).and_then(|fetched| {
-                fetched.ensure_within(from, log.bounds.end())?;
-                Ok(fetched)
-            })),
+            Target::Local(log) | Target::Follower(log) => {
+                Receipt::done(log.fetch(from, limits).and_then(|fetched| {
+                    fetched.ensure_within(from, log.bounds.end())?;
+                    Ok(fetched)
+                }))
+            }
             Target::Routed(routed) => routed.fetch(from, limits),
         }
     }
@@ -868,7 +888,7 @@ impl Partition {
     /// The answer covers all records that were acknowledged before this call.
     pub(crate) fn offsets(&self, query: OffsetQuery, level: Durability) -> Receipt<Offsets> {
         match &self.0 {
-            Target::Local(log) => Receipt::done(log.offsets(query, level)),
+            Target::Local(log) | Target::Follower(log) => Receipt::done(log.offsets(query, level)),
             Target::Routed(routed) => routed.offsets(query),
         }
     }
@@ -882,7 +902,9 @@ impl Partition {
         waker: &Waker,
     ) -> Result<bool> {
         match &self.0 {
-            Target::Local(log) => log.poll_readable(offset, level, isolation, waker),
+            Target::Local(log) | Target::Follower(log) => {
+                log.poll_readable(offset, level, isolation, waker)
+            }
             Target::Routed(routed) => routed.poll_readable(offset, isolation, waker),
         }
     }
@@ -892,7 +914,7 @@ impl Partition {
     /// # Errors
     /// `Unavailable` on a broker without a replica.
     pub(crate) fn producers(&self) -> Result<Vec<ProducerDescription>> {
-        self.with_files(|log| {
+        self.with_log(|log| {
             log.refresh()?;
             Ok(log.producer_state.describe())
         })
@@ -901,8 +923,13 @@ impl Partition {
 
 /// Opening and closing.
 impl Partition {
+    /// The handle of a log in this process's directory.
     pub(crate) fn local(log: Arc<Log>) -> Self {
-        Self(Target::Local(log))
+        if follow::is_follower(&log) {
+            Self(Target::Follower(log))
+        } else {
+            Self(Target::Local(log))
+        }
     }
 
     pub(crate) fn routed(
@@ -927,7 +954,7 @@ impl Partition {
     /// Opens the replica of a routed partition, if there is one. Fails if it cannot be read.
     pub(crate) fn ensure_replica_is_usable(&self) -> Result<()> {
         match &self.0 {
-            Target::Local(_) => Ok(()),
+            Target::Local(_) | Target::Follower(_) => Ok(()),
             Target::Routed(routed) => routed.replica().map(drop),
         }
     }
@@ -935,8 +962,18 @@ impl Partition {
     /// Changes the settings. They apply to the next append, and to all existing segments.
     pub(crate) fn set_settings(&self, settings: TopicOptions) {
         match &self.0 {
-            Target::Local(log) => log.change_settings(settings),
+            Target::Local(log) | Target::Follower(log) => log.change_settings(settings),
             Target::Routed(routed) => routed.settings.set(&routed.id.topic, settings),
+        }
+    }
+
+    /// Like [`Partition::close`], but returns `false` if the partition was closed before.
+    pub(crate) fn close_if_open(&self) -> Result<bool> {
+        match &self.0 {
+            Target::Local(log) => log.close(),
+            Target::Follower(log) => follow::close(log).map(|()| true),
+            // This broker could not apply the next change.
+            Target::Routed(_) => Err(unsupported_in_cluster("is closed with its broker")),
         }
     }
 
@@ -944,7 +981,7 @@ impl Partition {
     /// by its replica or its route, which the caller has to close as well.
     pub(crate) fn abandon(&self) {
         match &self.0 {
-            Target::Local(log) => {
+            Target::Local(log) | Target::Follower(log) => {
                 log.abandon();
                 log.bounds.wake_all();
             }
@@ -958,18 +995,18 @@ impl Partition {
     /// records are lost.
     #[cold]
     pub(crate) fn wait_for_close(&self) {
-        if let Target::Local(log) = &self.0 {
+        if let Target::Local(log) | Target::Follower(log) = &self.0 {
             log.wait_for_close();
         }
     }
 }
 
-/// What both kinds of partition have.
+/// What all kinds of partition have.
 impl Partition {
     #[inline]
     pub(crate) fn id(&self) -> &TopicPartition {
         match &self.0 {
-            Target::Local(log) => &log.id,
+            Target::Local(log) | Target::Follower(log) => &log.id,
             Target::Routed(routed) => &routed.id,
         }
     }
@@ -977,7 +1014,7 @@ impl Partition {
     #[inline]
     fn shared(&self) -> &Shared {
         match &self.0 {
-            Target::Local(log) => &log.shared,
+            Target::Local(log) | Target::Follower(log) => &log.shared,
             Target::Routed(routed) => &routed.shared,
         }
     }
@@ -985,7 +1022,7 @@ impl Partition {
     #[inline]
     fn live_settings(&self) -> &LiveSettings {
         match &self.0 {
-            Target::Local(log) => &log.settings,
+            Target::Local(log) | Target::Follower(log) => &log.settings,
             Target::Routed(routed) => &routed.settings,
         }
     }
@@ -993,14 +1030,14 @@ impl Partition {
     #[inline]
     fn monitor(&self) -> &Arc<Monitor> {
         match &self.0 {
-            Target::Local(log) => &log.health,
+            Target::Local(log) | Target::Follower(log) => &log.health,
             Target::Routed(routed) => &routed.health,
         }
     }
 
     fn unreported(&self) -> &UnreportedErrors {
         match &self.0 {
-            Target::Local(log) => &log.unreported,
+            Target::Local(log) | Target::Follower(log) => &log.unreported,
             Target::Routed(routed) => &routed.unreported,
         }
     }
@@ -1014,7 +1051,7 @@ impl Partition {
     /// Whether the files of the partition are in this process's directory.
     pub(crate) fn has_files(&self) -> bool {
         match &self.0 {
-            Target::Local(_) => true,
+            Target::Local(_) | Target::Follower(_) => true,
             Target::Routed(routed) => !matches!(routed.replica(), Ok(None)),
         }
     }
@@ -1024,8 +1061,8 @@ impl Partition {
     #[inline]
     pub(crate) fn own_log(&self, refusal: &str) -> Result<&Arc<Log>> {
         match &self.0 {
-            Target::Local(log) => Ok(log),
-            Target::Routed(_) => Err(error!(Unsupported, "a partition of a cluster {refusal}")),
+            Target::Local(log) | Target::Follower(log) => Ok(log),
+            Target::Routed(_) => Err(unsupported_in_cluster(refusal)),
         }
     }
 
@@ -1035,10 +1072,10 @@ impl Partition {
     }
 
     /// Calls `act` with the log or the replica in this process's directory.
-    fn with_files<T>(&self, mut act: impl FnMut(&Arc<Log>) -> Result<T>) -> Result<T> {
+    fn with_log<T>(&self, mut act: impl FnMut(&Arc<Log>) -> Result<T>) -> Result<T> {
         match &self.0 {
-            Target::Local(log) => act(log),
-            Target::Routed(routed) => routed.with_files(act),
+            Target::Local(log) | Target::Follower(log) => act(log),
+            Target::Routed(routed) => routed.with_required_replica(act),
         }
     }
 
@@ -1065,7 +1102,7 @@ impl Partition {
 
     /// Whether another process may write to the partition, and this one never does.
     pub(crate) fn is_read_only(&self) -> bool {
-        self.shared().lock.is_none()
+        matches!(self.0, Target::Follower(_))
     }
 
     /// Whether a record was read from this topic, and not from an earlier one with the same name.
@@ -1180,7 +1217,7 @@ impl Partition {
         done: Arc<dyn Done>,
     ) -> Result<()> {
         match &self.0 {
-            Target::Local(_) => unreachable!("a local log has no leader"),
+            Target::Local(_) | Target::Follower(_) => unreachable!("a local log has no leader"),
             Target::Routed(routed) => routed.send(batch, compression, Condition::None, done),
         }
     }
@@ -1189,7 +1226,7 @@ impl Partition {
     #[inline]
     pub(crate) fn wait_for_leader(&self, timeout: Duration) -> Result<()> {
         match &self.0 {
-            Target::Local(_) => Ok(()),
+            Target::Local(_) | Target::Follower(_) => Ok(()),
             Target::Routed(routed) => routed.wait_for_room(timeout),
         }
     }
@@ -1206,7 +1243,7 @@ impl Partition {
     #[inline]
     pub(crate) fn receipt(&self, durability: Durability, records: Appended) -> Receipt {
         match &self.0 {
-            Target::Local(log) => receipt(log, durability, records),
+            Target::Local(log) | Target::Follower(log) => receipt(log, durability, records),
             Target::Routed(routed) => Receipt::done(Ok(stored(&routed.id, records))),
         }
     }
@@ -1244,14 +1281,14 @@ impl Partition {
     /// Counts a producer's batch that is not appended yet, until [`Partition::close_batch`].
     pub(crate) fn open_batch(&self) {
         if let Target::Local(log) = &self.0 {
-            log.open_batch_count.fetch_add(1, Ordering::SeqCst);
+            log.open_batches.open();
         }
     }
 
     /// Ends [`Partition::open_batch`], after the batch was appended or has failed.
     pub(crate) fn close_batch(&self) {
         if let Target::Local(log) = &self.0 {
-            log.open_batch_count.fetch_sub(1, Ordering::SeqCst);
+            log.open_batches.close();
         }
     }
 
@@ -1261,8 +1298,8 @@ impl Partition {
     /// and recovery may find them.
     pub(crate) fn may_lack_records(&self) -> bool {
         match &self.0 {
-            Target::Local(log) => {
-                log.open_batch_count.load(Ordering::SeqCst) > 0
+            Target::Local(log) | Target::Follower(log) => {
+                !log.open_batches.is_empty()
                     || log.refuses_writes()
                     || log.bounds.held_back_from().is_some()
             }
@@ -1273,7 +1310,7 @@ impl Partition {
     /// As [`DurableLog::wait_durable`].
     pub(crate) fn wait_durable(&self, records: &Appended, waker: Option<&Waker>) -> Result<bool> {
         match &self.0 {
-            Target::Local(log) => log.wait_durable(records, waker),
+            Target::Local(log) | Target::Follower(log) => log.wait_durable(records, waker),
             Target::Routed(_) => Ok(true),
         }
     }
@@ -1281,7 +1318,7 @@ impl Partition {
     /// Deletes all records before `before`, also in an internal topic.
     pub(crate) fn delete_here(&self, before: u64) -> Result<u64> {
         match &self.0 {
-            Target::Local(log) => log.delete_records(before),
+            Target::Local(log) | Target::Follower(log) => log.delete_records(before),
             Target::Routed(routed) => routed.delete_records(before),
         }
     }
@@ -1293,7 +1330,7 @@ impl Partition {
 
     /// As [`Log::roll`].
     pub(crate) fn roll_segment(&self) -> Result<()> {
-        self.with_files(|log| log.roll())
+        self.with_log(|log| log.roll())
     }
 }
 
@@ -1303,10 +1340,8 @@ impl Partition {
     /// waits for the network.
     pub(crate) fn known_offsets(&self) -> Range<u64> {
         match &self.0 {
-            Target::Local(log) => {
-                let bounds = &refreshed(log).bounds;
-                bounds.start()..bounds.end()
-            }
+            Target::Local(log) => log.bounds.start()..log.bounds.end(),
+            Target::Follower(log) => refreshed(log).bounds.start()..log.bounds.end(),
             Target::Routed(routed) => routed.known(),
         }
     }
@@ -1314,7 +1349,7 @@ impl Partition {
     /// Where an open transaction stops readers of committed records, as far as this process knows.
     pub(crate) fn held_back_from(&self) -> Option<u64> {
         match &self.0 {
-            Target::Local(log) => log.bounds.held_back_from(),
+            Target::Local(log) | Target::Follower(log) => log.bounds.held_back_from(),
             Target::Routed(routed) => routed.held_back_from(),
         }
     }
@@ -1326,7 +1361,7 @@ impl Partition {
     /// `Unavailable` if a leader does not respond, and no replica can stand in for it.
     pub(crate) fn ask_leaders<'a>(partitions: impl IntoIterator<Item = &'a Self>) -> Result<()> {
         let begin = |partition: &'a Self| match &partition.0 {
-            Target::Local(_) => None,
+            Target::Local(_) | Target::Follower(_) => None,
             Target::Routed(routed) => Some((routed, routed.begin_refresh(OffsetQuery::Ends))),
         };
         let queries: Vec<_> = partitions.into_iter().filter_map(begin).collect();
@@ -1363,7 +1398,9 @@ impl Partition {
     /// Like [`Partition::offsets`], but a replica in this process answers at once, if there is one.
     pub(crate) fn nearest_offsets(&self, query: OffsetQuery) -> Receipt<Offsets> {
         match &self.0 {
-            Target::Local(log) => Receipt::done(log.offsets(query, Durability::Written)),
+            Target::Local(log) | Target::Follower(log) => {
+                Receipt::done(log.offsets(query, Durability::Written))
+            }
             Target::Routed(routed) => routed.nearest_offsets(query),
         }
     }
@@ -1379,7 +1416,7 @@ impl Partition {
     /// All known records of the partition, as if they were one batch.
     pub(crate) fn all_appended(&self) -> Appended {
         match &self.0 {
-            Target::Local(log) => log.bounds.all_appended(),
+            Target::Local(log) | Target::Follower(log) => log.bounds.all_appended(),
             Target::Routed(routed) => {
                 let known = routed.known();
                 Appended {
@@ -1395,7 +1432,7 @@ impl Partition {
     /// `level`. Unlike the public offsets, this can return an error.
     pub(crate) fn refresh(&self, level: Durability) -> Result<Appended> {
         match &self.0 {
-            Target::Local(log) => {
+            Target::Local(log) | Target::Follower(log) => {
                 log.refresh()?;
                 let mut records = log.bounds.all_appended();
                 records.next_offset = log.bounds.visible_end(level);
@@ -1408,7 +1445,7 @@ impl Partition {
     /// Unregisters a waker that [`Partition::poll_readable`] has registered.
     pub(crate) fn forget(&self, waker: &Waker) {
         match &self.0 {
-            Target::Local(log) => log.bounds.forget(waker),
+            Target::Local(log) | Target::Follower(log) => log.bounds.forget(waker),
             Target::Routed(routed) => routed.forget(waker),
         }
     }
@@ -1416,19 +1453,19 @@ impl Partition {
     /// The count of truncations, for [`Partition::has_lost`].
     pub(crate) fn truncations(&self) -> u64 {
         match &self.0 {
-            Target::Local(log) => log.bounds.truncation_count(),
+            Target::Local(log) | Target::Follower(log) => log.bounds.truncation_count(),
             Target::Routed(_) => 0,
         }
     }
 
     /// Whether a truncation or a failed sync has removed some of these records.
     pub(crate) fn has_lost(&self, records: &Appended) -> bool {
-        matches!(&self.0, Target::Local(log) if log.bounds.has_lost(records))
+        matches!(&self.0, Target::Local(log) | Target::Follower(log) if log.bounds.has_lost(records))
     }
 
     /// The error for a producer that may have lost records since there were `truncations`.
     pub(crate) fn cut_since(&self, truncations: u64) -> Option<Error> {
-        let Target::Local(log) = &self.0 else {
+        let (Target::Local(log) | Target::Follower(log)) = &self.0 else {
             return None;
         };
         let end = log.bounds.truncations.read().since(truncations)?;
@@ -1437,6 +1474,11 @@ impl Partition {
             "the log was truncated at offset {end}, perhaps with records that were not flushed"
         ))
     }
+}
+
+#[cold]
+fn unsupported_in_cluster(refusal: &str) -> Error {
+    error!(Unsupported, "a partition of a cluster {refusal}")
 }
 
 /// Why a routed partition has no [`Partition::store`].
@@ -1497,10 +1539,7 @@ fn stats(log: &Log, health: Health) -> Result<PartitionStats> {
         log.refresh()?;
         log.all_facts().into_iter().collect::<Result<Vec<_>>>()
     })?;
-    // A writer does not open a damaged log.
-    if let Some(follower) = &log.follower {
-        follower.ensure_undamaged(log)?;
-    }
+
     Ok(PartitionStats {
         log_start_offset: log.bounds.start(),
         durable_offset: log.bounds.durable(),
@@ -1517,7 +1556,7 @@ impl fmt::Debug for Partition {
         let mut fields = formatter.debug_struct("Partition");
         fields.field("id", self.id());
         match &self.0 {
-            Target::Local(log) => fields
+            Target::Local(log) | Target::Follower(log) => fields
                 .field("path", &log.directory.path())
                 .field("end", &log.bounds.end()),
             Target::Routed(routed) => fields.field("end", &routed.noted().end),

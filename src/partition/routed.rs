@@ -385,7 +385,10 @@ impl Routed {
     }
 
     /// Like [`Routed::with_replica`], for work that only the files of a replica allow.
-    pub(super) fn with_files<T>(&self, act: impl FnMut(&Arc<Log>) -> Result<T>) -> Result<T> {
+    pub(super) fn with_required_replica<T>(
+        &self,
+        act: impl FnMut(&Arc<Log>) -> Result<T>,
+    ) -> Result<T> {
         let id = &self.id;
         self.with_replica(act)?
             .ok_or_else(|| error!(Unavailable, "this broker has no replica of {id}"))

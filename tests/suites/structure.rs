@@ -207,6 +207,17 @@ fn imports_within_the_cluster_point_down() {
     }
 }
 
+/// What the log offers to a cluster, it describes in its own terms.
+#[test]
+fn the_log_has_no_word_of_the_cluster() {
+    for (path, text) in files(&["src/log"]) {
+        let text = text.to_lowercase();
+        for word in ["cluster", "replica", "shard"] {
+            assert!(!text.contains(word), "{} says {word}", path.display());
+        }
+    }
+}
+
 #[test]
 fn only_calls_of_the_system_are_unsafe() {
     for (path, text) in files(&["src"]) {
