@@ -1,6 +1,7 @@
 //! The broker: a directory of topics, the groups, and the two background threads.
 //!
-//! All that can be done with records and groups is a plain function, for producers and consumers as well as for other front ends:
+//! Each operation on records and groups is a plain function. Producers, consumers and other front
+//! ends call the same ones:
 //!
 //! ```text
 //!     describe and change topics      Broker::topics, topic, create_topic, alter_topic, delete_topic; Topic::options
@@ -105,8 +106,9 @@ impl BrokerOptions {
         ///
         /// The default is no limit.
         ///
-        /// At the limit, the oldest complete files are deleted, also before their retention is over. The retention `Forever` keeps them. If
-        /// there is nothing to delete, appends fail with [`NoSpace`](ErrorKind::NoSpace).
+        /// At the limit, the oldest complete files are deleted, also before their retention is
+        /// over. The retention `Forever` keeps them. If there is nothing to delete, appends fail
+        /// with [`NoSpace`](ErrorKind::NoSpace).
         ///
         /// Each partition takes 20 KiB more for its metadata. To count their files, all partitions
         /// are opened together with the broker. Files that cannot be read are not counted. If the
@@ -124,7 +126,8 @@ impl BrokerOptions {
         ///
         /// The default is 512 MiB.
         ///
-        /// At 3/4 of this limit, the background thread begins to sync. Above the limit, an append waits for the disk, whatever its durability is.
+        /// At 3/4 of this limit, the background thread begins to sync. Above the limit, an append
+        /// waits for the disk, whatever its durability is.
         ///
         #[doc = setter_example!()]
         /// // On a slow memory card, a small limit keeps each sync short.
@@ -136,7 +139,8 @@ impl BrokerOptions {
         ///
         /// The default is half of the files that the process may open.
         ///
-        /// There can be any number of partitions: the one that was not used for the longest time is closed, and opened again when it is needed.
+        /// There can be any number of partitions: the one that was not used for the longest time is
+        /// closed, and opened again when it is needed.
         ///
         #[doc = setter_example!()]
         /// let broker = Broker::options().open_files_max(10).maintenance(Maintenance::Manual).open_in_memory()?;
@@ -170,7 +174,8 @@ impl BrokerOptions {
 
         /// How files are written.
         ///
-        /// The default is [`WriteMode::Automatic`]. [`BrokerOptions::open_in`] ignores this option, and uses the mode of the directory.
+        /// The default is [`WriteMode::Automatic`]. [`BrokerOptions::open_in`] ignores this option,
+        /// and uses the mode of the directory.
         ///
         #[doc = setter_example!(path)]
         /// // Slower, but the process survives if another program truncates a file.
@@ -205,7 +210,8 @@ impl BrokerOptions {
         ///
         /// The default is another seed for each broker.
         ///
-        /// This is for simulations. Topics with the same random numbers can be confused, so each start needs a seed of its own.
+        /// This is for simulations. Topics with the same random numbers can be confused, so each
+        /// start needs a seed of its own.
         ///
         #[doc = setter_example!()]
         /// let run = || Broker::options().seed(7).open_in_memory()?.create_topic("orders", TopicOptions::new());
@@ -245,7 +251,8 @@ impl BrokerOptions {
         refuse_others(&*directory)?;
         self.check_peers(&*directory)?;
         let lock = schedule::lock(&*directory, self.shared.maintenance)?;
-        // A process that was killed may have named or deleted a topic, and not synced that. A power cut could take it back.
+        // A killed process may have created or deleted a topic without syncing the directory. A
+        // power cut could still undo that.
         directory.sync()?;
         let mut failures = Vec::new();
         // The creation or the deletion of a topic may have been interrupted. If cleaning up fails,
@@ -280,7 +287,8 @@ impl BrokerOptions {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `Io` if the background thread cannot be started. With the option `cluster`, also the errors that are listed there.
+    /// `Io` if the background thread cannot be started. With the option `cluster`, also the errors
+    /// that are listed there.
     #[cfg(feature = "sim")]
     pub fn open_in_memory(self) -> Result<Broker> {
         let disk = crate::disk::SimDisk::new(self.shared.seed.unwrap_or(0));
@@ -374,7 +382,7 @@ impl BrokerOptions {
 /// Fails if the directory holds something else than topics.
 fn refuse_others(directory: &dyn Directory) -> Result<()> {
     let names = directory.names()?;
-    // A topic may have such a name, too, but it is a directory.
+    // A topic may have one of these names, too, but a topic is a directory.
     let has_file = |name: &str| {
         names.iter().any(|other| other == name) && directory.open_directory(name).is_err()
     };
@@ -416,8 +424,9 @@ fn refuse_others(directory: &dyn Directory) -> Result<()> {
 /// # Ok::<(), annals::Error>(())
 /// ```
 ///
-/// A broker has two background threads: one for slow work on the disk, and one for what must not be late, such as lingering batches. This one
-/// starts when it is first needed. Dropping a broker does not block, and cannot report errors. [`Broker::close`] does both.
+/// A broker has two background threads: one for slow work on the disk, and a timer for work that
+/// must not be late, such as lingering batches. The timer starts when it is first needed. Dropping
+/// a broker does not block, and cannot report errors. [`Broker::close`] does both.
 #[derive(Clone)]
 pub struct Broker {
     inner: Arc<Inner>,
@@ -433,10 +442,11 @@ struct Inner {
     topics: Mutex<Topics>,
     /// Notified when a name is no longer reserved.
     released: Condvar,
-    /// At least so many more topics can be created. 0: they have to be counted.
+    /// A lower bound for how many more topics can be created. At 0, the topics are counted again.
     topics_left: AtomicUsize,
     new_names: NewNames,
-    /// The creation of a topic has failed. It may be there nevertheless, with a name that a power cut can take back.
+    /// The creation of a topic has failed, but its directory may exist without being synced. So the
+    /// broker's directory is synced before a topic is opened.
     has_unsure_topic: AtomicBool,
     /// A topic could not be read for a group. The schedule has an entry to try it again.
     is_retry_due: AtomicBool,
@@ -472,11 +482,12 @@ impl group::Topics for Weak<Inner> {
     }
 }
 
-/// The topics that were used. The directory knows all of them. `None`: it is being created or deleted, and only the thread that does it may open
-/// it.
+/// The topics that were used since the broker was opened. `None`: a thread is creating or deleting
+/// the topic, and only that thread may open it.
 type Topics = BTreeMap<String, Option<Topic>>;
 
-/// The right to create or delete the topic of a name. Others who need the name wait until this is dropped.
+/// The exclusive right to create or delete the topic with this name. Other threads that need the
+/// name wait until this is dropped.
 struct Reservation<'a> {
     inner: &'a Inner,
     name: &'a str,
@@ -487,7 +498,8 @@ struct Reservation<'a> {
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         let mut topics = self.inner.topics.lock();
-        // Only here is the name released. As soon as others see the topic, one of them may reserve the name to delete it.
+        // The topic is published and its name released in one step, because another thread may
+        // reserve the name to delete the topic as soon as it is visible.
         match self.created.take() {
             Some(topic) => topics.insert(self.name.to_owned(), Some(topic)),
             None => topics.remove(self.name),
@@ -507,7 +519,8 @@ impl Broker {
 
     /// Opens the broker at `path`, and creates the directory if it is missing.
     ///
-    /// The broker belongs to the process that opens it. A program that forks has to fork first: every call in a forked child fails.
+    /// The broker belongs to the process that opens it. A program that forks has to fork first:
+    /// every call in a forked child fails.
     ///
     #[doc = example!(path)]
     /// let broker = Broker::open(&path)?;
@@ -517,9 +530,10 @@ impl Broker {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// - `Locked`: another process or another handle has the directory open. This waits a second for the background thread of a broker that
-    ///   was just dropped.
-    /// - `InvalidInput`: the directory is a single partition or a topic, or belongs to a broker of a cluster.
+    /// - `Locked`: another process or another handle has the directory open. This waits a second
+    ///   for the background thread of a broker that was just dropped.
+    /// - `InvalidInput`: the directory is a single partition or a topic, or belongs to a broker of
+    ///   a cluster.
     /// - `Corrupt`: the directory is a [backup](Self::backup) that was not finished, or the journal
     ///   that a crash has left is damaged. The message says what to do.
     /// - `ReadOnly`: this user may not write there.
@@ -529,9 +543,9 @@ impl Broker {
 
     /// Opens the broker at `path` for reading, even while another process writes.
     ///
-    /// This takes no lock and changes nothing. Each call looks at what the writer has done meanwhile, so new topics and records are found.
-    /// All methods that write fail with [`ReadOnly`](ErrorKind::ReadOnly). A member of a group reads the topics and partitions that were there
-    /// when it joined.
+    /// This takes no lock and changes nothing. Each call catches up with the writer, so new topics
+    /// and records are found. All methods that write fail with [`ReadOnly`](ErrorKind::ReadOnly). A
+    /// member of a group reads the topics and partitions that were there when it joined.
     ///
     /// In the directory of a broker of a cluster, groups fail with `Unsupported`, and a partition
     /// that only other brokers have fails with `Unavailable`.
@@ -560,9 +574,9 @@ impl Broker {
 
     /// Creates a topic. It survives a power cut when this returns.
     ///
-    /// A name consists of 1 to 249 letters, digits, `.`, `_` and `-`. So that the data
-    /// directory works on all systems, it must not differ from another one only in case, end with a
-    /// dot, or be a device of Windows, such as `con` or `aux.log`. A broker has up to 100,000 topics.
+    /// A name consists of 1 to 249 letters, digits, `.`, `_` and `-`. So that the data directory
+    /// works on all systems, it must not differ from another one only in case, end with a dot, or
+    /// be a device of Windows, such as `con` or `aux.log`. A broker has up to 100,000 topics.
     ///
     #[doc = example!(broker)]
     /// broker.create_topic("orders", TopicOptions::new().partitions(3))?;
@@ -656,7 +670,8 @@ impl Broker {
     /// # Errors
     /// - `NotFound`: there is no topic of this name.
     /// - `InvalidInput`: no topic can have this name.
-    /// - `Corrupt`, `Unsupported`, `Io`: its settings cannot be read or synced. Other topics can be used.
+    /// - `Corrupt`, `Unsupported`, `Io`: its settings cannot be read or synced. Other topics can be
+    ///   used.
     /// - `Closed`: the broker was closed.
     pub fn topic(&self, name: &str) -> Result<Topic> {
         let topic = self.find_topic(name)?;
@@ -696,10 +711,11 @@ impl Broker {
 
     /// Changes the options of a topic. They survive a power cut when this returns.
     ///
-    /// `change` gets the present options. It must not call the broker, because a deletion of the topic may wait for it.
+    /// `change` gets the present options. It must not call the broker, because a deletion of the
+    /// topic may wait for it.
     ///
-    /// Partitions can be added, but not taken away. Groups read new partitions from the first record on. Records with the same key may go to
-    /// another partition than before.
+    /// Partitions can be added, but not taken away. Groups read new partitions from the first
+    /// record on. Records with the same key may go to another partition than before.
     ///
     /// ```
     /// use annals::{BrokerOptions, TopicOptions};
@@ -764,7 +780,8 @@ impl Broker {
         let added = count_before..topic.partition_count();
         let members = self.update_groups_silently();
         if !added.is_empty() {
-            // Until now, a group could begin without the new partitions. Its members should find these offsets.
+            // A group may have started meanwhile without the new partitions. It needs their offsets
+            // before its members are woken.
             if let Err(error) = add_to_groups(added) {
                 self.monitor().failed_once(Activity::Commit, &error);
             }
@@ -775,7 +792,8 @@ impl Broker {
 
     /// Deletes a topic, its records, and the offsets that groups committed for it.
     ///
-    /// Producers, partitions and consumers with assigned partitions fail from then on. Members of groups lose its partitions.
+    /// Producers, partitions and consumers with assigned partitions fail from then on. Members of
+    /// groups lose its partitions.
     ///
     /// This also works if the records are damaged, or, without a cluster, the settings.
     ///
@@ -786,8 +804,9 @@ impl Broker {
     ///
     /// # Errors
     /// `InUse` if a process reads the topic or sends to it: [`Broker::force_delete_topic`] insists.
-    /// `ReadOnly` if the broker cannot write. Otherwise as for [`Broker::topic`]. After `Io`, the topic may still exist. Its records
-    /// that were not durable may be lost then, and no flush says so. If it is gone, its space becomes free at the next start.
+    /// `ReadOnly` if the broker cannot write. Otherwise as for [`Broker::topic`]. After `Io`, the
+    /// topic may still exist. Its records that were not durable may be lost then, and no flush says
+    /// so. If it is gone, its space becomes free at the next start.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         refuse_internal(name)?;
         self.ensure_no_process_uses(name)?;
@@ -803,7 +822,8 @@ impl Broker {
         let forgotten = self
             .loaded_groups()
             .and_then(|groups| groups.forget_topic(name, topic_id));
-        // The topic is gone, also if the broker was closed since. Offsets that are left fit no other topic.
+        // The deletion has succeeded, even if the broker was closed since. Leftover offsets do no
+        // harm, because they carry the id of the deleted topic.
         unless(ErrorKind::Closed, forgotten).map(drop)
     }
 
@@ -826,11 +846,11 @@ impl Broker {
                 .and(Err(no_topic(name)));
         };
         let reservation = self.reserve(name, topics);
-        // The members of groups hear of it before they could get errors.
+        // Members of groups lose the partitions first, so that they get no errors from them.
         let members = self.update_groups_silently();
         let deleted = topic.delete(&*self.inner.directory);
         drop(reservation);
-        // Only now, because a waker may need the name.
+        // The members are woken only now, because a waker may need the reserved name.
         members.deliver();
         topic
             .open_logs()
@@ -844,7 +864,8 @@ impl Broker {
         deleted.map(|()| topic.id())
     }
 
-    /// Opens all partitions of a topic if the space is limited. The limit counts their files, and may delete the oldest records of any.
+    /// Opens all partitions of a topic if the space is limited. The limit counts their files, and
+    /// may delete the oldest records of any.
     fn count_space(&self, name: &str) {
         if !self.inner.shared.limits_space() {
             return;
@@ -873,7 +894,8 @@ impl Broker {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `Closed` if the broker was closed. If it only reads, also `Io` if the directory cannot be read.
+    /// `Closed` if the broker was closed. If it only reads, also `Io` if the directory cannot be
+    /// read.
     pub fn stats(&self) -> Result<Vec<(TopicPartition, Result<PartitionStats>)>> {
         if self.is_read_only() {
             // This forgets the topics that the writer has deleted.
@@ -898,7 +920,7 @@ impl Broker {
     /// assert_eq!(health.syncs.count, 1);
     #[doc = example!(end)]
     pub fn health(&self) -> Health {
-        // In a forked child, nobody would release the locks.
+        // In a forked child, the locks may be held for ever.
         if self.check_process().is_err() {
             return Health::default();
         }
@@ -929,7 +951,8 @@ impl Broker {
         }
         for schedule in [self.timer(), self.upkeep()] {
             schedule.run_due();
-            // Its thread may be about to sleep, and has not seen what this call has taken over.
+            // The schedule's thread may be about to sleep until a time that this call has made
+            // obsolete.
             schedule.wake_thread();
         }
     }
@@ -946,8 +969,8 @@ impl Broker {
         self.close_aside(move || broker.close())
     }
 
-    /// Closes this broker or one of its handles without blocking the caller, if threads are allowed.
-    /// The broker's own threads cannot do it, because closing waits for them.
+    /// Closes this broker or one of its handles without blocking the caller, if threads are
+    /// allowed. The broker's own threads cannot do it, because closing waits for them.
     pub(crate) fn close_aside(
         &self,
         close: impl FnOnce() -> Result<()> + Send + 'static,
@@ -970,9 +993,10 @@ impl Broker {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// The first reason why a record may not be on the disk: `Io`, `NoSpace` or `Poisoned`, or the error of a record that no receipt and no
-    /// flush has reported, unless its partition was closed before. In a cluster, only a flush counts as a report, and the error
-    /// is `OutcomeUnknown` if the other brokers have not answered in time.
+    /// The first reason why a record may not be on the disk: `Io`, `NoSpace` or `Poisoned`, or the
+    /// error of a record that no receipt and no flush has reported, unless its partition was closed
+    /// before. In a cluster, only a flush counts as a report, and the error is `OutcomeUnknown` if
+    /// the other brokers have not answered in time.
     pub fn close(&self) -> Result<()> {
         let inner = &*self.inner;
         self.check_process()?;
@@ -980,30 +1004,32 @@ impl Broker {
             return Ok(());
         }
         if self.is_replicated() {
-            // What lingers needs the other brokers. With a closed timer, its time is over.
+            // Lingering batches have to be sent while the cluster is still connected. Closing the
+            // timer ends their linger.
             self.timer().close();
             self.timer().run_all();
         } else if !self.is_read_only() {
-            // The disk may have been full when they were committed. If it still is, closing does not fail for that.
+            // Store the commits that a full disk has refused earlier. If the disk is still full,
+            // that does not make the close fail.
             if let Err(error) = inner.groups.store_unstored() {
                 self.monitor().failed_once(Activity::Commit, &error);
             }
             inner.sweep.last_step(self);
         }
         let left = self.backend().close();
-        // Without a check, because another thread may have closed it meanwhile.
+        // Not `lock_topics`, which would fail if another thread has closed the broker meanwhile.
         let mut topics = inner.topics.lock();
         if inner.closed.get() > 0 {
             // Another thread has begun to close it meanwhile.
             return Ok(());
         }
-        // First, so that nobody begins to create or delete one more topic.
+        // Set before the wait, so that no further creation or deletion begins.
         inner.closed.set(1);
         inner
             .released
             .wait_while(&mut topics, |topics| topics.values().any(Option::is_none));
         let open = std::mem::take(&mut *topics);
-        // Whoever is woken may need the lock, and so may the work that is left.
+        // Wakers and the remaining background work may need this lock.
         drop(topics);
         inner.closed.wake();
         self.timer().close();
@@ -1077,16 +1103,16 @@ impl Broker {
         Ok(())
     }
 
-    /// Locks what is known of the topics.
+    /// Locks the open topics.
     fn lock_topics(&self) -> Result<MutexGuard<'_, Topics>> {
-        // First, because in a forked child nobody would release the lock.
+        // Checked before locking as well, because in a forked child the lock may be held for ever.
         self.check()?;
         let topics = self.inner.topics.lock();
         self.check()?;
         Ok(topics)
     }
 
-    /// Locks what is known of the topics, when no other thread creates or deletes the one of this name.
+    /// Locks the open topics, after waiting until no other thread creates or deletes this one.
     fn lock_topics_for(&self, name: &str) -> Result<MutexGuard<'_, Topics>> {
         let mut topics = self.lock_topics()?;
         self.inner
@@ -1110,7 +1136,8 @@ impl Broker {
         Ok(self.lock_topics()?.values().flatten().cloned().collect())
     }
 
-    /// Like [`Broker::topic`], but without a sync. A power cut may take back the last change of its options.
+    /// Like [`Broker::topic`], but without a sync. A power cut may take back the last change of its
+    /// options.
     pub(crate) fn find_topic(&self, name: &str) -> Result<Topic> {
         refuse_own(name)?;
         self.backend().topic(self, name)
@@ -1168,7 +1195,7 @@ impl Broker {
         // In a cluster, the catalog has checked the name.
         let claim = || shared.with_files(|| new_names.claim(&**directory, name));
         let _claim = (!self.is_replicated()).then(claim).transpose()?;
-        // The list of many topics takes longer than all the rest.
+        // Avoid listing the directory. With many topics, that takes longer than the creation.
         let is_free = self
             .inner
             .directory
@@ -1246,7 +1273,8 @@ impl Broker {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `NotFound` if there is no such group, `InvalidInput` if no group can have this name. Otherwise as for [`Broker::groups`].
+    /// `NotFound` if there is no such group, `InvalidInput` if no group can have this name.
+    /// Otherwise as for [`Broker::groups`].
     #[doc(alias = "describeGroups")]
     pub fn describe_group(&self, name: &str) -> Result<GroupDescription> {
         let mut group = self.loaded_groups()?.describe(name, |partition| {
@@ -1262,8 +1290,9 @@ impl Broker {
 
     /// Deletes the committed offsets of a group.
     ///
-    /// A consumer with [assigned partitions](crate::ConsumerOptions::assign) is no member, so it does not prevent this. Its next commit
-    /// brings the group back. An [automatic commit](crate::ConsumerOptions::auto_commit_every) can do so even if no record was read
+    /// A consumer with [assigned partitions](crate::ConsumerOptions::assign) is no member, so it
+    /// does not prevent this. Its next commit brings the group back. An [automatic
+    /// commit](crate::ConsumerOptions::auto_commit_every) can do so even if no record was read
     /// since. So close such consumers first.
     ///
     #[doc = example!(consumer)]
@@ -1273,9 +1302,9 @@ impl Broker {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `InUse` if the group belongs to a process: see [`Broker::delete_process`].
-    /// `Conflict` if the group has members, `NotFound` if there is no such group, `ReadOnly` if the broker cannot write. Otherwise as for
-    /// [`Broker::groups`].
+    /// `InUse` if the group belongs to a process: see [`Broker::delete_process`]. `Conflict` if the
+    /// group has members, `NotFound` if there is no such group, `ReadOnly` if the broker cannot
+    /// write. Otherwise as for [`Broker::groups`].
     #[doc(alias = "deleteGroups")]
     pub fn delete_group(&self, name: &str) -> Result<()> {
         if self.is_process(name)? {
@@ -1301,7 +1330,7 @@ impl Broker {
         Ok(&self.inner.groups)
     }
 
-    /// The partition with the committed offsets. It does not exist before somebody has committed, or wants to.
+    /// The partition with the committed offsets. It is created for the first commit.
     pub(crate) fn offsets_partition(&self, create: bool) -> Result<Option<Partition>> {
         let mut topic =
             self.find_locked(OFFSETS_TOPIC, &mut *self.lock_topics_for(OFFSETS_TOPIC)?)?;
@@ -1370,7 +1399,7 @@ impl Broker {
         self.inner.shared.check_writable()
     }
 
-    /// Fails in a forked child, where nobody would release the locks that other threads had.
+    /// Fails in a forked child, where the locks of the parent's other threads stay held for ever.
     pub(crate) fn check_process(&self) -> Result<()> {
         self.inner.shared.check().or_else(|error| {
             if self.inner.closed.get() > 0 {
@@ -1394,7 +1423,7 @@ impl Broker {
         self.inner.shared.limits.disk_bytes_max
     }
 
-    /// Takes the errors that belong to no partition, and that no caller can be told.
+    /// The monitor for errors that belong to no partition and cannot be returned to a caller.
     pub(crate) fn monitor(&self) -> &Arc<Monitor> {
         self.inner.shared.health()
     }

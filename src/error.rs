@@ -16,7 +16,7 @@ use std::sync::Arc;
 #[doc = example!(end)]
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// The error of a function of the user.
+/// An error that the user's code has returned.
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The error of all calls that can fail.
@@ -134,12 +134,13 @@ pub enum ErrorKind {
     OutOfRange,
     /// The call conflicts with a change that was made elsewhere.
     ///
-    /// The log has another end than the caller expected, or it was truncated meanwhile. Or a group has members, and only they can change
-    /// its offsets. Or another broker has changed the same thing.
+    /// The log has another end than the caller expected, or it was truncated meanwhile. Or a group
+    /// has members, and only they can change its offsets. Or another broker has changed the same
+    /// thing.
     Conflict,
     /// The change would break a stream process or a compacted topic. Nothing was done.
     ///
-    /// The message says how to insist.
+    /// The message names the call that forces the change.
     InUse,
     /// Another process or another handle has the directory open for writing.
     Locked,
@@ -167,7 +168,8 @@ pub enum ErrorKind {
     Unsupported,
     /// An earlier write or sync failed.
     ///
-    /// The partition refuses writes until `reopen` is called, or in a cluster, until the broker is opened again.
+    /// The partition refuses writes until `reopen` is called, or in a cluster, until the broker is
+    /// opened again.
     Poisoned,
     /// This broker has other records than its cluster, and serves none of them.
     ///
@@ -193,7 +195,8 @@ pub enum ErrorKind {
 }
 
 impl Error {
-    /// Creates an error, for example in your own implementation of [`Directory`](crate::disk::Directory).
+    /// Creates an error, for example in your own implementation of
+    /// [`Directory`](crate::disk::Directory).
     ///
     #[doc = example!()]
     /// let error = Error::new(ErrorKind::NoSpace, "the quota is used up");
@@ -232,8 +235,8 @@ impl Error {
         .share()
     }
 
-    /// The same failure under another kind and message. The source stays, and so does the
-    /// reason if the kind is the same.
+    /// The same failure with another kind and message. The source stays, and so does the reason if
+    /// the kind is the same.
     pub(crate) fn restate(&self, kind: ErrorKind, message: impl Into<String>) -> Self {
         Inner {
             reason: self.0.reason.filter(|_| kind == self.0.kind),
@@ -309,7 +312,7 @@ impl Error {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// Whether reading the same file again is of no use, until somebody repairs it or changes its rights.
+    /// Whether a retry will fail too, until the file is repaired or its permissions are changed.
     pub(crate) fn is_permanent(&self) -> bool {
         [
             ErrorKind::Corrupt,
@@ -344,7 +347,7 @@ macro_rules! bail {
     ($($error:tt)+) => { return Err(error!($($error)+)) };
 }
 
-/// `None` instead of an error of this kind.
+/// Turns an error of this kind into `None`, and passes other errors on.
 pub(crate) fn unless<T>(kind: ErrorKind, result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.kind() == kind => Ok(None),

@@ -1,8 +1,9 @@
 //! The producer: finds the partition of each record, and collects records into batches.
 //!
-//! There is one lock to find the partition, and one for each open batch, so a slow partition does not hold up the others. Threads
-//! wait for a sync without these locks. The first record for a partition opens it, and other sends wait for that. A small record
-//! joins a lingering batch under both locks, which is faster than changing from one to the other.
+//! One lock guards the map of partitions, and each open batch has its own, so a slow partition does
+//! not hold up the others. No thread waits for a sync while it holds one of them. The first record
+//! for a partition opens that partition under the map's lock. A small record joins a lingering
+//! batch under both locks, which is faster than releasing the first one.
 
 use crate::broker::Broker;
 use crate::partition::Partition;
@@ -80,7 +81,8 @@ impl ProducerOptions {
         ///
         /// The default is zero: each record is a batch of its own.
         ///
-        /// Larger batches take less time and less space. A thread that waits for a receipt ends the linger of its batch.
+        /// Larger batches take less time and less space. A thread that waits for a receipt ends the
+        /// linger of its batch.
         ///
         #[doc = setter_example!(topic)]
         /// let producer = broker.producer().linger(Duration::from_secs(1)).build()?;
@@ -109,7 +111,8 @@ impl ProducerOptions {
         ///
         /// The default is 32 MiB.
         ///
-        /// If the producer sends to so many partitions that their batches could exceed this, the batches get smaller.
+        /// If the producer sends to so many partitions that their batches could exceed this, the
+        /// batches get smaller.
         ///
         #[doc = setter_example!(broker)]
         /// // A device with little memory sends to many partitions.
@@ -120,8 +123,9 @@ impl ProducerOptions {
 
         /// How long a send may wait if the disk is far behind.
         ///
-        /// The default is a minute. With zero, a send returns `BufferFull` instead of waiting for room. It may still write to the file.
-        /// With [`Maintenance::Manual`], no other thread makes room. Then the send syncs, however long that takes.
+        /// The default is a minute. With zero, a send returns `BufferFull` instead of waiting for
+        /// room. It may still write to the file. With [`Maintenance::Manual`], no other thread
+        /// makes room. Then the send syncs, however long that takes.
         ///
         #[doc = setter_example!(broker)]
         /// // A web server prefers the error `BufferFull` to a request that hangs.
@@ -179,8 +183,8 @@ impl ProducerOptions {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `InvalidInput` if `batch_bytes` is zero or larger than `buffer_bytes`, `Closed` if the broker was closed, `Io` if the background thread
-    /// cannot be started.
+    /// `InvalidInput` if `batch_bytes` is zero or larger than `buffer_bytes`, `Closed` if the
+    /// broker was closed, `Io` if the background thread cannot be started.
     pub fn build(self) -> Result<Producer> {
         self.broker.check()?;
         let (batch_bytes, buffer_bytes) = (self.batch_bytes, self.buffer_bytes);
@@ -224,7 +228,8 @@ type PartitionRule = dyn Fn(&Topic, &Record<'_>) -> Option<u32> + Send + Sync;
 pub enum Partitioner {
     /// By the key, as Kafka's clients do.
     ///
-    /// Records without a key go to one partition until it has got a batch of them, and then to another.
+    /// Records without a key go to one partition until it has got a batch of them, and then to
+    /// another.
     #[doc(alias = "murmur2_random")]
     #[default]
     Murmur2,
@@ -286,9 +291,11 @@ impl fmt::Debug for Partitioner {
 
 /// Sends records to topics. Clones share their batches.
 ///
-/// The records of one producer for one partition are stored in the order in which they were sent. Dropping a producer writes its lingering
-/// records, but cannot report errors. [`Producer::close`] does both. If a limit of the broker is reached, the background
-/// thread writes them later. So call `close` before the process ends. Only with [`Maintenance::Manual`] can dropping wait for the disk.
+/// The records of one producer for one partition are stored in the order in which they were sent.
+/// Dropping a producer writes its lingering records, but cannot report errors. [`Producer::close`]
+/// does both. If a limit of the broker is reached, the background thread writes them later. So call
+/// `close` before the process ends. Only with [`Maintenance::Manual`] can dropping wait for the
+/// disk.
 ///
 #[doc = example!(topic)]
 /// let producer = broker.producer().build()?;
@@ -308,10 +315,11 @@ struct Inner {
 
 /// Every partition that this producer has sent to.
 struct Partitions {
-    /// By the address of the topic's name, which open batches keep alive. A copy of a topic's directory has the same id.
+    /// The key is the address of the topic's name, which the open batches keep alive. The topic's
+    /// id is no key, because a copy of its directory has the same one.
     topics: BTreeMap<usize, TopicBatches>,
     count: usize,
-    /// The share of `buffer_bytes` that each of them has.
+    /// The share of `buffer_bytes` that each partition has.
     share: usize,
     random: Rng,
 }
@@ -319,7 +327,7 @@ struct Partitions {
 #[derive(Default)]
 struct TopicBatches {
     open: Vec<Option<Arc<OpenBatch>>>,
-    /// Where records without a key go, until so many bytes have gone there.
+    /// The partition for records without a key. It changes when `sticky_bytes_left` is used up.
     sticky: u32,
     sticky_bytes_left: usize,
 }
@@ -327,9 +335,10 @@ struct TopicBatches {
 impl Producer {
     /// Sends a record to a topic. The [`Partitioner`] chooses the partition.
     ///
-    /// Without linger, the record is in the log when this returns, unless a limit of the broker is reached, such as `disk_bytes_max`. Then it
-    /// follows when there is room, or the receipt and the next `flush` return an error. The receipt says when the record survives a power cut,
-    /// and in a cluster, when it is stored at all.
+    /// Without linger, the record is in the log when this returns, unless a limit of the broker is
+    /// reached, such as `disk_bytes_max`. Then it follows when there is room, or the receipt and
+    /// the next `flush` return an error. The receipt says when the record survives a power cut, and
+    /// in a cluster, when it is stored at all.
     ///
     #[doc = example!(broker)]
     /// let orders = broker.create_topic("orders", TopicOptions::new().partitions(3))?;
@@ -346,7 +355,8 @@ impl Producer {
     /// - `BufferFull`: the disk was too far behind for longer than `block_max`.
     /// - `Corrupt`, `Unsupported`: the partition cannot be opened.
     /// - `NoSpace`, `Poisoned`, `Io`, `Closed`: as for [`Partition::append`].
-    /// - any kind: an earlier record for this partition has failed, and `flush` has not reported it yet. No record can overtake it.
+    /// - any kind: an earlier record for this partition has failed, and `flush` has not reported it
+    ///   yet. No record can overtake it.
     #[inline(always)]
     pub fn send(&self, topic: &Topic, record: impl AsRecord) -> Result<Receipt> {
         record.with_record(
@@ -394,8 +404,9 @@ impl Producer {
         )
     }
 
-    /// Most callers know whether there are a key and headers. Inlined there, this takes a hundred instructions less. Closures
-    /// would not be inlined. In a debug build, it would only take longer to compile.
+    /// Inlining saves a hundred instructions, because the compiler usually knows at the call site
+    /// whether the record has a key and headers. So this avoids closures, which would not be
+    /// inlined. In a debug build, inlining would only slow the compiler down.
     #[cfg_attr(not(debug_assertions), inline(always))]
     fn send_any(
         &self,
@@ -449,7 +460,8 @@ impl Producer {
 
     /// Begins to store everything that was sent before this call.
     ///
-    /// The receipt is done when all these records have reached the producer's [`durability`](ProducerOptions::durability).
+    /// The receipt is done when all these records have reached the producer's
+    /// [`durability`](ProducerOptions::durability).
     ///
     #[doc = example!(topic)]
     /// let producer = broker.producer().linger(Duration::from_secs(1)).build()?;
@@ -463,14 +475,15 @@ impl Producer {
     /// - `Closed`: the broker was closed.
     /// - `Conflict`: a partition was truncated, perhaps with records that were not flushed.
     /// - `Io`, `Poisoned`: a sync has failed.
-    /// - any kind of [`Partition::append`]: a record has failed after [`send`](Self::send) had returned. Each flush returns one such error:
-    ///   call `flush` again for the next.
+    /// - any kind of [`Partition::append`]: a record has failed after [`send`](Self::send) had
+    ///   returned. Each flush returns one such error: call `flush` again for the next.
     pub fn flush(&self) -> Receipt<()> {
         if let Err(error) = self.inner.options.broker.check() {
             return Receipt::done(Err(error));
         }
         let all: Vec<_> = self.inner.partitions.lock().batches().cloned().collect();
-        // One that has failed comes last, because it returns its error until it is reopened, and would hide those of others.
+        // Failed partitions come last. Each returns its error until it is reopened, and would
+        // otherwise hide the errors of the other partitions.
         let (mut open, failed): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|open| !open.log.has_failed());
         open.extend(failed);
@@ -539,7 +552,7 @@ impl Partitions {
         options: &ProducerOptions,
     ) -> Result<(Arc<OpenBatch>, usize)> {
         if self.count.is_power_of_two() {
-            // Topics that were deleted since would stay for ever.
+            // Drop the entries of deleted topics from time to time, or they would stay for ever.
             self.forget(&|open| open.is_over());
         }
         let log = topic.open_partition(partition)?;
@@ -593,9 +606,9 @@ impl TopicBatches {
         random: &mut Rng,
     ) -> u32 {
         let count = topic.partition_count();
-        // What is known may be left from a topic that is gone.
+        // `sticky` may stem from a deleted topic that had more partitions.
         if self.sticky_bytes_left == 0 || self.sticky >= count {
-            // Any partition but the last one.
+            // Choose any partition except the present one.
             self.sticky = (self.sticky + random.u32(1..count.max(2))) % count;
             self.sticky_bytes_left = batch_bytes;
         }
@@ -619,7 +632,7 @@ struct Unflushed {
     last_batch: Option<Arc<SentBatch>>,
     /// See [`FlushError::report`].
     reports: u64,
-    /// What has to be durable.
+    /// The records that have to become durable.
     records: Appended,
 }
 
@@ -649,7 +662,7 @@ impl Pending<()> for Flush {
                 return Ok(None);
             }
             if let Some(Ok(last)) = last_batch.as_ref().and_then(|batch| batch.result.get()) {
-                // It may have waited for room when the flush began.
+                // The batch may not have been in the log yet when the flush began.
                 records.next_offset = records.next_offset.max(last.next_offset);
             }
             let is_done = || {
@@ -661,7 +674,8 @@ impl Pending<()> for Flush {
                 && open.log.is_closed()
                 && let Some(producer) = self.producer.upgrade()
             {
-                // It can store nothing any more. One that has failed can be reopened, and may bring its records back.
+                // A closed partition never stores records again, so forget it. A failed partition
+                // stays, because reopening it may recover its records.
                 producer
                     .partitions
                     .lock()
@@ -684,7 +698,7 @@ impl Drop for Inner {
     fn drop(&mut self) {
         if self.options.broker.check().is_ok() {
             for open in self.partitions.get_mut().batches() {
-                // What has to wait for the disk is left to the background thread.
+                // A batch that has to wait for the disk is left to the background thread.
                 open.append_soon(open.state.lock());
             }
         }
@@ -701,15 +715,15 @@ struct OpenBatch {
 #[derive(Default)]
 struct State {
     batch: Batch,
-    /// Its share of `buffer_bytes`.
+    /// The batch's share of `buffer_bytes`.
     share: usize,
     /// The receipts of the batch share this. `None`: the batch is empty.
     sent: Option<Arc<SentBatch>>,
-    /// The timer will append what is open then.
+    /// The timer has an entry that will append whichever batch is open at that time.
     is_scheduled: bool,
     /// The last batch that was sent to the leader, until its outcome is known.
     in_flight: Option<Arc<SentBatch>>,
-    /// Counts the truncations that no flush has to report any more.
+    /// The partition's count of truncations as of the last report. A flush reports later ones.
     truncations: u64,
     /// Until `flush` has reported it, no later record may overtake those that failed.
     error: FlushError,
@@ -727,7 +741,8 @@ impl State {
     }
 }
 
-/// A batch that has receipts. While it is open, it keeps its `OpenBatch` alive, so that it is appended in any case.
+/// The state that the receipts of one batch share. It keeps the `OpenBatch` alive, so that the
+/// batch is appended even if the producer is dropped.
 struct SentBatch {
     open: Arc<OpenBatch>,
     /// Where the batch was stored, once it is in the log.
@@ -771,7 +786,8 @@ impl OpenBatch {
         state.error.report(reports)
     }
 
-    /// Lets the next flush say that records may be lost, if that is so and there is no other error. Returns whether it has done that.
+    /// Notes an error for the next flush if the partition was truncated and no other error is
+    /// pending. Returns whether it has noted one.
     #[cold]
     fn note_cut(&self, state: &mut State) -> bool {
         let error = self
@@ -801,7 +817,8 @@ impl OpenBatch {
         !self.note_cut(&mut state) && is_idle(&state)
     }
 
-    /// Adds a small record to others that linger, if nothing else is due. This never waits, so the caller may hold the producer's lock.
+    /// Adds a small record to a lingering batch, if it fits and no error is pending. This never
+    /// waits, so the caller may hold the producer's lock.
     #[inline(always)]
     fn try_push(&self, record: &Record<'_>, batch_bytes: usize) -> Option<Receipt> {
         let lacks_key = || record.key.is_none() && self.log.needs_keys();
@@ -815,7 +832,7 @@ impl OpenBatch {
         let (mut state, timer) = (self.state.try_lock()?, self.options.broker.timer());
         let has_room = state.batch.framed_len() + record.framed_len_max()
             < batch_bytes.min(self.log.batch_bytes_max());
-        // The first record has put the batch on a schedule.
+        // If `sent` is set, the batch's first record has already scheduled the append.
         let sent = state
             .sent
             .as_ref()
@@ -826,13 +843,15 @@ impl OpenBatch {
         Some(Receipt::pending(sent, number))
     }
 
-    /// Appends the record at once, or lets it wait for others until the batch is full or the linger is over.
+    /// Appends the record at once, or lets it wait for others until the batch is full or the linger
+    /// is over.
     #[inline(always)]
     fn push(self: &Arc<Self>, record: &Record<'_>, share: usize) -> Result<Receipt> {
         let batch_bytes = self.options.batch_bytes.min(share);
         let (record_len, len_max) = (record.framed_len_max(), self.log.batch_bytes_max());
         let lingers = !self.options.linger.is_zero() && record_len < batch_bytes.min(len_max);
-        // Alone, so that it does not spoil a batch. In a cluster, its error would stop all records behind it.
+        // Check a doubtful record by itself, so that it cannot make a whole batch fail. In a
+        // cluster, that failure would also stop all later records.
         if record.key.is_none() && self.log.needs_keys() || record_len > len_max {
             self.log.check_record(record)?;
         }
@@ -858,7 +877,8 @@ impl OpenBatch {
                     return Ok(self.log.receipt(self.durability(), records));
                 }
             }
-            // Under the lock, because no flush would find a record in a batch that is over.
+            // Checked under the lock: the producer forgets the batch of a closed partition, and no
+            // flush would find a record that is added afterwards.
             self.log.check_not_closed()?;
             let len = state.batch.framed_len();
             if state.sent.is_none() || (len < batch_bytes && len + record_len <= len_max) {
@@ -903,7 +923,8 @@ impl OpenBatch {
         state.sent.take().inspect(|_| self.log.close_batch())
     }
 
-    /// Appends the open batch. If it would have to wait for the disk, the background thread does that.
+    /// Appends the open batch. If it would have to wait for the disk, the background thread does
+    /// that.
     fn append_soon(&self, state: MutexGuard<'_, State>) {
         let Some(sent) = state.sent.clone() else {
             return;
@@ -928,7 +949,8 @@ impl OpenBatch {
         }
     }
 
-    /// Begins a flush. Returns how things were before: the last batch without a result, and the count of reported errors.
+    /// Begins a flush. Returns the last batch that had no result yet, and the count of errors that
+    /// were reported so far.
     fn append_last(&self) -> (Option<Arc<SentBatch>>, u64) {
         let state = self.state.lock();
         let before = (
@@ -971,7 +993,7 @@ impl OpenBatch {
         }
     }
 
-    /// Tells the receipts what has become of the batch, and makes room for the next one.
+    /// Gives the receipts the result of the batch, and empties the batch.
     fn complete(&self, mut state: MutexGuard<'_, State>, result: Result<Appended>) {
         state.clear();
         let Some(sent) = self.take_sent(&mut state) else {
@@ -1014,7 +1036,8 @@ impl OpenBatch {
 /// On the timer: appends the batch when its linger is over.
 impl Work for OpenBatch {
     fn run(self: Arc<Self>) {
-        // If the batch that this entry was made for is full and gone, a later one lingers less.
+        // The batch that scheduled this call may have been appended when it was full. Then the next
+        // batch is appended early, which does no harm.
         let mut state = self.state.lock();
         state.is_scheduled = false;
         self.append_soon(state);
@@ -1025,7 +1048,7 @@ impl Work for OpenBatch {
     }
 }
 
-/// Among the slow work: appends the batch, and waits for the disk.
+/// On the upkeep thread: appends the batch, and waits for the disk if necessary.
 impl Work for SentBatch {
     fn run(self: Arc<Self>) {
         if self.result.get().is_none() {

@@ -17,7 +17,8 @@ use std::time::Duration;
 
 /// The failures that a stored record survives.
 ///
-/// It is the level that an append or a producer waits for, and the level up to which a reader sees records.
+/// It is the level that an append or a producer waits for, and the level up to which a reader sees
+/// records.
 ///
 #[doc = example!(log)]
 /// log.append_with(Durability::Written, [Record::new("fast")]).wait()?;
@@ -121,9 +122,9 @@ impl Stored {
 
 /// A receipt for work that has begun: wait, await, or drop it.
 ///
-/// Appends, sends, commits and flushes return one. Dropping it stops nothing: the records are stored all the same, only the caller does not
-/// hear when. If a record was refused and its receipt was dropped, the next `flush` returns the error,
-/// except that of an `append_if`.
+/// Appends, sends, commits and flushes return one. Dropping it stops nothing: the records are
+/// stored all the same, only the caller does not hear when. If a record was refused and its receipt
+/// was dropped, the next `flush` returns the error, except that of an `append_if`.
 ///
 /// ```
 /// # use annals::{BrokerOptions, Record, TopicOptions};
@@ -152,11 +153,13 @@ enum State<T> {
 pub(crate) struct Appended {
     pub(crate) offset: u64,
     pub(crate) next_offset: u64,
-    /// How many truncations the log had seen when the records were appended. A later one may have removed them.
+    /// How many truncations the log had seen when the records were appended. A later one may have
+    /// removed them.
     pub(crate) truncations: u64,
 }
 
-/// The first error that nobody may have seen. The next flush that ends reports it, and so do all others that have begun by then.
+/// The first error that no caller may have seen. The next flush that ends reports it, and so does
+/// each other flush that had begun by then.
 #[derive(Default)]
 pub(crate) struct FlushError {
     pub(crate) unreported: Option<Error>,
@@ -166,7 +169,7 @@ pub(crate) struct FlushError {
 }
 
 impl FlushError {
-    /// The error for a flush that ends now, and has begun after so many `reports`.
+    /// The error for a flush that ends now. `reports` is the count that it noted when it began.
     pub(crate) fn report(&mut self, reports: u64) -> Option<Error> {
         if self.unreported.is_some() {
             (self.last_reported, self.reports) = (self.unreported.take(), self.reports + 1);
@@ -242,13 +245,13 @@ impl Drop for RefusedCommit {
     }
 }
 
-/// A flush. At its end, it returns the first error that nobody may have seen.
+/// A flush. At its end, it returns the first error that no caller may have seen.
 struct Flushing {
     own: Receipt<()>,
     first_error: FirstError,
     /// See [`FlushError::report`].
     reports: u64,
-    /// No later flush returns the same error. This one gives the same answer each time that it is asked.
+    /// Kept for later polls of this flush, because `first_error` reports each error only once.
     result: OnceLock<Result<()>>,
 }
 
@@ -300,7 +303,7 @@ impl Receipt<()> {
         }
     }
 
-    /// The receipt of a flush that is done with this one.
+    /// Makes this receipt that of a flush, which also returns the error in `first_error`.
     pub(crate) fn into_flush(self, first_error: FirstError) -> Self {
         let reports = first_error.lock().reports;
         Self::pending(
@@ -317,9 +320,11 @@ impl Receipt<()> {
 
 /// A log whose records become durable some time after they were appended.
 pub(crate) trait DurableLog: Send + Sync {
-    /// Whether the records are durable. If not, they will be synced soon, and then `waker` is called.
+    /// Whether the records are durable. If not, they will be synced soon, and then `waker` is
+    /// called.
     ///
-    /// Without a waker, this blocks until they are. It also does so without a background thread, because nobody else would sync them.
+    /// Without a waker, this blocks until they are. It also does so without a background thread,
+    /// because no other thread would sync them.
     ///
     /// # Errors
     /// `Conflict` if the records were truncated away.
@@ -328,9 +333,11 @@ pub(crate) trait DurableLog: Send + Sync {
 
 /// Work with several steps. One value serves several receipts, which have different numbers.
 pub(crate) trait Pending<T>: Send + Sync {
-    /// Returns the result if the work is done. If not, `waker` is called when it is worth asking again.
+    /// Returns the result if the work is done. If not, `waker` is called when the result may be
+    /// there.
     ///
-    /// Without a waker, this blocks until the work is done. The calling thread does it if no other thread does.
+    /// Without a waker, this blocks until the work is done. The calling thread does it if no other
+    /// thread does.
     fn finish(&self, number: u32, waker: Option<&Waker>) -> Result<Option<T>>;
 }
 
@@ -361,8 +368,9 @@ impl<T: Clone> Receipt<T> {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// The error of the call that returned this receipt, for example [`Partition::append`](crate::Partition::append). After `Io` or
-    /// `OutcomeUnknown`, the records may be stored or not.
+    /// The error of the call that returned this receipt, for example
+    /// [`Partition::append`](crate::Partition::append). After `Io` or `OutcomeUnknown`, the records
+    /// may be stored or not.
     #[inline(always)]
     pub fn wait(self) -> Result<T> {
         match self.0 {
@@ -379,8 +387,8 @@ impl<T: Clone> Receipt<T> {
 
     /// Blocks until the work is done or the time is over.
     ///
-    /// `None` means that the work goes on: it is not known yet whether the records are stored. With a time-out of zero, this does not block. It
-    /// ends the linger all the same.
+    /// `None` means that the work goes on: it is not known yet whether the records are stored. With
+    /// a time-out of zero, this does not block. It ends the linger all the same.
     ///
     #[doc = example!(log)]
     /// let receipt = log.append([Record::new("42")]);
@@ -412,7 +420,7 @@ impl<T: Clone + Unpin> Future for Receipt<T> {
     type Output = Result<T>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<T>> {
-        // Each receipt is awaited once, so the count of those that were ready belongs to the thread.
+        // Each receipt is awaited only once, so the thread keeps the count of ready receipts.
         thread_local!(static BUDGET: Cell<Budget> = Cell::default());
         let mut budget = BUDGET.take();
         if budget.must_yield(context.waker()) {

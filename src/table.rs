@@ -9,8 +9,8 @@ use std::collections::HashMap;
 
 /// The last value of each key of a topic, in memory.
 ///
-/// [`update`](Table::update) takes over what was stored since the last call. Between two updates, the table does not change. A record without a
-/// value removes its key.
+/// [`update`](Table::update) applies the records that were stored since the last call. Between two
+/// updates, the table does not change. A record without a value removes its key.
 ///
 /// ```
 /// use annals::{BrokerOptions, Compaction, Record, Table, TopicOptions};
@@ -35,11 +35,12 @@ use std::collections::HashMap;
 /// The values are bytes, or [events of your own type](Table::open_typed).
 ///
 /// The topic need not be [compacted](crate::Compaction). If it is, it takes little space, and a
-/// table is soon there after a restart. Records without a key are left out. All values have to fit
+/// table loads quickly after a restart. Records without a key are left out. All values have to fit
 /// into memory. Records that the retention deletes go from the table as well, so a retention is a
 /// time to live for keys. Each table warns of that once, by `tracing`.
 ///
-/// Do not add partitions to such a topic: the later records of a key may then be in another partition, and its old value stays in the first.
+/// Do not add partitions to such a topic: the later records of a key may then be in another
+/// partition, and its old value stays in the first.
 pub struct Table<T: ?Sized = [u8]> {
     topic: Topic,
     partitions: Vec<Part<T>>,
@@ -169,7 +170,8 @@ impl<T: ?Sized> Table<T> {
     /// The table then has every record that a receipt has confirmed, in a cluster also on another
     /// broker. For that it asks the leaders, and fails with `Unavailable` if one does not respond.
     ///
-    /// If the table was not updated for so long that it has missed tombstones, it is read again from the start of the topic.
+    /// If the table was not updated for so long that it has missed tombstones, it is read again
+    /// from the start of the topic.
     ///
     #[doc = example!(table)]
     /// let mut table = Table::open(&prices)?;
@@ -179,7 +181,8 @@ impl<T: ?Sized> Table<T> {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// As for [`Topic::partition`] and [`Partition::read`]. The next call goes on where this one has stopped.
+    /// As for [`Topic::partition`] and [`Partition::read`]. The next call goes on where this one
+    /// has stopped.
     pub fn update(&mut self) -> Result<()> {
         for number in self.partitions.len() as u32..self.topic.partition_count() {
             self.partitions
@@ -238,7 +241,8 @@ impl<T: ?Sized> Part<T> {
         let (mut start, mut end) = (all.offset, all.next_offset);
         loop {
             match self.reader.next_before(end) {
-                // Compaction may have removed a record for a later one, which is needed then.
+                // Compaction may have removed a record in favour of one after `end`. Read that one
+                // too, or the key would be missing.
                 Ok(None) if self.reader.replaced_to() > end => end = self.reader.replaced_to(),
                 Ok(None) if self.reader.truncations() == self.truncations => break,
                 Ok(Some(records)) => {
@@ -254,8 +258,9 @@ impl<T: ?Sized> Part<T> {
                     }
                 }
                 Err(error) if error.kind() != ErrorKind::OutOfRange => return Err(error),
-                // Tombstones or other records were removed before this table has seen them, or the log was truncated. A cut ahead of
-                // the reader counts, too: it may have taken a record for which compaction has removed earlier ones.
+                // Start again: records were removed before this table has read them, or the log was
+                // truncated. A truncation ahead of the reader counts too, because it may have
+                // removed the only record that compaction had left of a key.
                 Ok(None) | Err(_) => {
                     *self = Self::new(self.log.clone());
                     (start, end) = (self.start, self.log.known_offsets().end);

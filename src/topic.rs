@@ -6,8 +6,8 @@
 //!     ~topic-4be1c0de.../         a topic that is being created
 //! ```
 //!
-//! A topic gets its name by a rename when it is complete, and loses its file `topic` before anything
-//! is removed: see [`deletion`]. So it exists or it does not, whenever the power goes. Its settings
+//! A topic gets its name by a rename when it is complete, and loses its file `topic` before
+//! anything is removed: see [`deletion`]. So a power cut never leaves half a topic. Its settings
 //! change by a rename as well.
 
 pub(crate) mod deletion;
@@ -31,7 +31,8 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-/// Directories whose names begin like this belong to no topic. A broker removes them when it is opened.
+/// Directories whose names begin like this belong to no topic. A broker removes them when it is
+/// opened.
 pub(crate) const UNNAMED: &str = "~topic-";
 /// The file with id and settings.
 const FILE: &str = "topic";
@@ -65,7 +66,8 @@ struct Inner {
     changing: Mutex<()>,
     options: Mutex<TopicOptions>,
     partition_count: AtomicU32,
-    /// The settings and the partitions survive a power cut. A process that was killed may have changed them, and not synced that.
+    /// This process has synced the topic's directory, so the settings and the partitions survive a
+    /// power cut. A killed process may have changed them without a sync.
     has_synced_names: AtomicBool,
     /// The logs in the directory, by number, up to the last one that was used. A slot is locked
     /// while its log is opened, so that the others do not wait.
@@ -104,7 +106,8 @@ impl WeakTopic {
 }
 
 impl Topic {
-    /// Creates a topic in the directory of a broker. It survives a power cut when this returns. The caller has checked the options.
+    /// Creates a topic in the directory of a broker. It survives a power cut when this returns. The
+    /// caller has checked the options.
     pub(crate) fn create(
         parent: &dyn Directory,
         name: &str,
@@ -143,8 +146,8 @@ impl Topic {
             .with_files(complete)
             .and_then(|()| open().inspect_err(|_| drop(parent.rename(name, &unnamed))));
         created.inspect_err(|_| {
-            // First the disk has to know this name: a power cut could bring the other one back, and a part of the files. If this fails as
-            // well, the next start does it.
+            // Sync the rename before removing files. Otherwise a power cut could bring the topic
+            // back with only some of them. If this fails as well, the next start cleans up.
             let _ = parent
                 .sync()
                 .and_then(|()| parent.remove_directory(&unnamed));
@@ -204,7 +207,8 @@ impl Topic {
         }
     }
 
-    /// Looks at the settings again, which the writer may have changed. Returns `false` if this topic was deleted.
+    /// Reads the settings again, which the writer may have changed. Returns `false` if this topic
+    /// was deleted.
     pub(crate) fn refresh(&self, parent: &dyn Directory) -> Result<bool> {
         let found = unless(
             ErrorKind::NotFound,
@@ -285,7 +289,8 @@ impl Topic {
 
     /// The number of partitions. They are numbered from 0.
     ///
-    /// If another process writes, ask [`Broker::topic`](crate::Broker::topic) again to see new partitions.
+    /// If another process writes, ask [`Broker::topic`](crate::Broker::topic) again to see new
+    /// partitions.
     ///
     #[doc = example!(broker)]
     /// assert_eq!(broker.create_topic("orders", TopicOptions::new().partitions(3))?.partition_count(), 3);
@@ -297,7 +302,8 @@ impl Topic {
 
     /// The partition that the default partitioner chooses for this key.
     ///
-    /// It is the same one that Kafka's clients choose. It may be another one after partitions were added.
+    /// It is the same one that Kafka's clients choose. It may be another one after partitions were
+    /// added.
     ///
     #[doc = example!(broker)]
     /// let orders = broker.create_topic("orders", TopicOptions::new().partitions(8))?;
@@ -408,8 +414,8 @@ impl Topic {
             if !log.health.is_closed() {
                 return Ok(log.clone());
             }
-            // The program has closed it, or does so now. This waits until that is done. The close
-            // calls the wakers.
+            // The program has closed the log, or is closing it. This waits until that close is
+            // done, which also calls the wakers.
             log.abandon();
         }
         let id = TopicPartition {
@@ -432,7 +438,8 @@ impl Topic {
             }
             let (directory, topic_id) = (inner.directory.clone(), inner.id);
             follow::watch_topic(&opened, move || has_id(&*directory, topic_id))?;
-            // Another thread may be at work on it, and the next call opens the files again.
+            // After an error, the log has to stop: the background thread may be using it, and the
+            // next call opens the same files again.
             self.sync_names().inspect_err(|_| opened.abandon())?;
             Ok(opened)
         };
@@ -440,7 +447,7 @@ impl Topic {
             .shared
             .with_files(open)
             .map_err(|error| match error.kind() {
-                // A process that has deleted the topic has also taken this file.
+                // If another process had deleted the topic, its file `topic` would be gone too.
                 ErrorKind::NotFound if has_id(&*inner.directory, inner.id).unwrap_or(true) => {
                     let message = format!("{id}: its directory is missing: {error}");
                     error.restate(ErrorKind::Corrupt, message)
@@ -481,8 +488,8 @@ impl Topic {
             .collect()
     }
 
-    /// Changes the settings. They survive a power cut when this returns. `before_growth` is called before partitions are added, and once
-    /// more when the settings are stored.
+    /// Changes the settings. They survive a power cut when this returns. `before_growth` is called
+    /// before partitions are added, and once more when the settings are stored.
     pub(crate) fn alter(
         &self,
         change: impl FnOnce(TopicOptions) -> Result<TopicOptions>,
@@ -490,7 +497,7 @@ impl Topic {
     ) -> Result<()> {
         let inner = &*self.inner;
         let _changing = inner.changing.lock();
-        // A new topic may have the name.
+        // If this topic was deleted, the directory may belong to a new one with the same name.
         self.check()?;
         let old = self.options();
         let (old, new) = (old.partitions, change(old)?);
@@ -503,12 +510,13 @@ impl Topic {
         }
         if new.partitions > old {
             create_partitions(&*inner.directory, old..new.partitions)?;
-            // Before the settings, so that no partition can be missing.
+            // Synced before the settings, so that they never name a partition that a power cut has
+            // lost.
             inner.directory.sync()?;
             before_growth(old..new.partitions)?;
         }
         write_file(&*inner.directory, &new.to_text(inner.id))?;
-        // The new settings count also if this fails, because the next process will find them.
+        // The new settings apply even if this sync fails, because the next process will find them.
         let synced = inner.directory.sync();
         inner
             .has_synced_names
@@ -533,14 +541,16 @@ impl Topic {
             .store(self.options().partitions, Ordering::Release);
     }
 
-    /// Deletes the topic. Everybody who still uses it gets errors. The caller has to wake those that wait for its partitions.
+    /// Deletes the topic. Its handles fail from then on. The caller has to wake the readers that
+    /// wait for its partitions.
     pub(crate) fn delete(&self, parent: &dyn Directory) -> Result<()> {
         let deleted = error!(NotFound, "topic {} was deleted", self.inner.name);
         let logs = self.leave(deleted.because(Reason::UnknownTopicOrPartition));
-        // First, because an abandoned partition may not find its last files.
+        // Measured first, because an abandoned log may not find its last files.
         let bytes = self.inner.shared.measure(logs.iter().map(|log| &**log));
         logs.iter().for_each(|log| log.abandon());
-        // If the settings are being changed, that ends first: the next topic of this name has its files in the same place.
+        // Wait for a running change of the settings. It could otherwise write into the next topic
+        // with this name.
         let _changing = self.inner.changing.lock();
         let Inner {
             name, directory, ..
@@ -570,11 +580,12 @@ impl Topic {
     /// Syncs and closes all partitions. Returns the first error.
     pub(crate) fn close(&self) -> Result<()> {
         let logs = self.leave(error!(Closed, "the broker was closed"));
-        // If the settings are being changed, that ends first: afterwards another process may write here.
+        // Wait for a running change of the settings, because another process may own the directory
+        // after the close.
         drop(self.inner.changing.lock());
         let (closed, open): (Vec<_>, Vec<_>) = logs.iter().partition(|log| log.health.is_closed());
         for log in closed {
-            // The program may be about to close it. This waits until that is done.
+            // Another thread may still be closing the log. This waits until that is done.
             log.abandon();
             log.bounds.wake_all();
         }
@@ -630,7 +641,8 @@ pub(crate) fn read(
     name: &str,
 ) -> Result<(Arc<dyn Directory>, u128, TopicOptions)> {
     let directory = parent.open_directory(name)?;
-    // If the file is there now, another process has just deleted the topic, and created it again.
+    // The file may appear between the read and the listing, if another process has deleted the
+    // topic and created it again. That is no damage.
     let lacks_file = |names: Vec<String>| {
         let has = |file: &str| names.iter().any(|name| name == file);
         has("0") && !has(FILE) && !has(deletion::DELETED_FILE)
@@ -653,7 +665,7 @@ fn read_file(directory: &dyn Directory) -> Result<(u128, TopicOptions)> {
         .map_err(|error| error.at(directory.path().join(FILE).display()))
 }
 
-/// Whether a directory still belongs to the topic with this id. If its file is damaged, that is taken for granted.
+/// Whether a directory still belongs to the topic with this id. A damaged file counts as yes.
 fn has_id(directory: &dyn Directory, id: u128) -> Result<bool> {
     match unless(ErrorKind::NotFound, read_file(directory)) {
         Err(error) if error.kind() == ErrorKind::Corrupt => Ok(true),

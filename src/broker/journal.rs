@@ -15,7 +15,7 @@ impl Broker {
         let (directory, shared) = (&self.inner.directory, &self.inner.shared);
         if self.is_read_only() {
             let view = JournalView::read(directory.clone())?;
-            // All that the partitions have can be read nevertheless.
+            // The records in the partitions' own files can still be read.
             if let Some(damage) = &view.damage {
                 self.monitor().failed_once(Activity::Open, damage);
             }

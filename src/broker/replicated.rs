@@ -6,7 +6,7 @@ use crate::replication::shard_of;
 use crate::replication::{Replication, diverged};
 use std::fmt;
 
-/// What a broker of a cluster stores beside its topics. No topic can have this name.
+/// The directory in which a broker of a cluster stores its shards. No topic can have this name.
 pub(crate) const CLUSTER_DIRECTORY: &str = "~cluster";
 
 /// Connects a broker with others. `cluster` implements this.

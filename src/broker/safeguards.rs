@@ -77,8 +77,8 @@ impl Broker {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `Conflict` if the process is running, `NotFound` if there is none of this name, `ReadOnly` if
-    /// the broker cannot write. After `Io`, call it again to finish the deletion.
+    /// `Conflict` if the process is running, `NotFound` if there is none of this name, `ReadOnly`
+    /// if the broker cannot write. After `Io`, call it again to finish the deletion.
     pub fn delete_process(&self, name: &str) -> Result<()> {
         self.check_writable()?;
         let checkpoints = checkpoints_topic(name);

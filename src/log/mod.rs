@@ -601,7 +601,7 @@ impl Log {
 
     /// Whether appended records are durable or lost. `None`: that is not known yet.
     fn outcome(&self, records: &Appended) -> Option<Result<()>> {
-        // This keeps truncations out.
+        // This lock blocks truncations.
         let truncations = self.bounds.truncations.read();
         // Read before the durable end, which can still grow while the log is being closed.
         let refusal = self.health.final_refusal();

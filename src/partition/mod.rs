@@ -140,9 +140,9 @@ impl Partition {
 
     /// Opens the partition at `path` for reading, even while another process writes.
     ///
-    /// This takes no lock and changes nothing. Each call looks at what the writer has done
-    /// meanwhile. By default, readers return only records that are on the disk. All methods that
-    /// write fail with [`ReadOnly`](ErrorKind::ReadOnly).
+    /// This takes no lock and changes nothing. Each call catches up with the writer. By default,
+    /// readers return only records that are on the disk. All methods that write fail with
+    /// [`ReadOnly`](ErrorKind::ReadOnly).
     ///
     /// If records are damaged, those before them can be read. Reading on fails with
     /// [`Corrupt`](ErrorKind::Corrupt). If the writer truncates twice between two calls, readers
@@ -632,7 +632,8 @@ impl Partition {
     /// As for [`Partition::open`]. `Closed` if the partition was closed, `Unsupported` in a
     /// cluster: open the broker again.
     pub fn reopen(&self) -> Result<()> {
-        // The next checkpoint would count records that this replica has lost.
+        // A replica must not be reopened: its shard's next checkpoint would count records that the
+        // replica has lost.
         self.own_log("is opened again with its broker")?.reopen()
     }
 
@@ -757,8 +758,8 @@ impl Partition {
     ///
     /// # Errors
     /// `Io` if a file cannot be read, `Closed` if the partition was closed. `Poisoned` if a write
-    /// has failed, and records are missing since: call [`Partition::reopen`] first. `Unavailable` if
-    /// this broker of a cluster has no replica. Damage is no error.
+    /// has failed, and records are missing since: call [`Partition::reopen`] first. `Unavailable`
+    /// if this broker of a cluster has no replica. Damage is no error.
     pub fn verify(&self) -> Result<Vec<Damage>> {
         self.verify_with_progress(|_| {})
     }
@@ -831,7 +832,7 @@ impl Partition {
         repair::repair(source, Arc::new(RealDirectory::create(to)?), &mut progress)
     }
 
-    /// The same on simulated disks.
+    /// Like [`Partition::repair`], on simulated disks.
     #[cfg(fuzzing)]
     pub fn repair_in(from: Arc<dyn Directory>, to: Arc<dyn Directory>) -> Result<Vec<Range<u64>>> {
         repair::repair(from, to, &mut |_| {})
@@ -972,7 +973,7 @@ impl Partition {
         match &self.0 {
             Target::Local(log) => log.close(),
             Target::Follower(log) => follow::close(log).map(|()| true),
-            // This broker could not apply the next change.
+            // With a closed replica, this broker could not apply the next command.
             Target::Routed(_) => Err(unsupported_in_cluster("is closed with its broker")),
         }
     }
@@ -1056,8 +1057,8 @@ impl Partition {
         }
     }
 
-    /// The log, if this handle alone decides what happens to it. `refusal` completes the sentence
-    /// about a partition of a cluster.
+    /// The log of a partition that is not routed. `refusal` ends the error message "a partition of
+    /// a cluster ...".
     #[inline]
     pub(crate) fn own_log(&self, refusal: &str) -> Result<&Arc<Log>> {
         match &self.0 {
@@ -1268,7 +1269,7 @@ impl Partition {
         self.unreported().add_of_producer(error);
     }
 
-    /// Forgets one of these errors, because a flush returns it now.
+    /// Undoes [`Partition::note_unflushed`], because a flush returns the error now.
     pub(crate) fn forget_unflushed(&self) {
         self.unreported().remove_of_producer();
     }

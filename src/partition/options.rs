@@ -246,7 +246,8 @@ impl PartitionOptions {
             path.with_file_name("topic")
         };
         if std::fs::read(topic).is_ok_and(|text| text.starts_with(b"annals topic")) {
-            // Its broker has locked another directory, so the lock of this one says nothing.
+            // A broker locks only its own directory, so locking the partition's directory would not
+            // keep the broker out.
             bail!(
                 InvalidInput,
                 "{} is a partition of a topic: open it with `Broker::open`",
@@ -291,7 +292,7 @@ impl PartitionOptions {
         self.open_with(directory, None)
     }
 
-    /// The same on a simulated disk.
+    /// Like [`PartitionOptions::open_read_only`], on a simulated disk.
     #[cfg(fuzzing)]
     pub fn open_read_only_in(self, directory: Arc<dyn Directory>) -> Result<Partition> {
         self.open_with(directory, None)

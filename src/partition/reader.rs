@@ -25,7 +25,8 @@ const DECODED_BYTES_MAX: usize = 8 << 20;
 /// before they are returned.
 ///
 /// In a cluster, a reader uses the replica on this broker, and ends where that ends, but not before
-/// an offset that the partition has reported. Records that are not here are fetched from the leader.
+/// an offset that the partition has reported. Records that are not here are fetched from the
+/// leader.
 ///
 /// ```
 /// # use annals::{Partition, Record};
@@ -317,7 +318,7 @@ enum Step {
     Records(Records),
     /// There is nothing to read now.
     End,
-    /// Only the leader can tell.
+    /// The replica cannot serve the read, so the leader has to.
     Fetch,
 }
 

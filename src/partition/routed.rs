@@ -90,7 +90,7 @@ pub(crate) struct Routed {
     /// The highest start and end that any replica or response has shown.
     start: AtomicU64,
     end: AtomicU64,
-    /// The same for the end of the records that no open transaction holds back.
+    /// The highest last stable offset that any replica or response has shown.
     stable_end: AtomicU64,
     /// Without a replica: the fetch that wakes the callers of [`Routed::poll_readable`].
     /// There is one for each [`Isolation`].
@@ -213,7 +213,7 @@ impl Routed {
 
     /// A receipt that is done after all batches that were sent before.
     pub(super) fn flush(&self) -> Receipt<()> {
-        // This changes nothing, and is applied in its turn.
+        // Deleting before offset 0 changes nothing, and is applied after all earlier commands.
         self.route.delete_records(0)
     }
 
@@ -425,8 +425,9 @@ impl Routed {
         }
     }
 
-    /// Whether a replica can serve a read at `offset`: it has that record, or no reader is known to
-    /// get it yet. The replica's log ends with the offsets `withheld`, which it does not return.
+    /// Whether a replica can serve a read at `offset`. It can if it has a readable record there, or
+    /// if the leader is not known to have one. `withheld` runs from the replica's readable end to
+    /// the end of its log.
     pub(super) fn can_serve(
         &self,
         offset: u64,

@@ -25,7 +25,7 @@ pub(crate) fn noted_topic(file: &str) -> Option<&str> {
     super::check_name(name).is_ok().then_some(name)
 }
 
-/// Makes a directory no topic. That survives a power cut once the directory is synced.
+/// Marks the topic as deleted. The mark survives a power cut once the directory is synced.
 pub(super) fn begin(parent: &dyn Directory, name: &str, directory: &dyn Directory) -> Result<()> {
     // A deletion has to work on a full disk. If it is interrupted then, the files stay until the
     // name is used again.
@@ -76,7 +76,7 @@ fn empty(directory: &dyn Directory, names: &[String]) -> Result<()> {
     directory.sync()
 }
 
-/// The names in a directory, without that which the root of a file system always has.
+/// The names in a directory, except the one that the root of a file system always has.
 pub(super) fn contents(directory: &dyn Directory) -> Result<Vec<String>> {
     let mut names = directory.names()?;
     names.retain(|name| name != "lost+found");
