@@ -148,7 +148,8 @@ fn run(workload: &str, directory: &Path) -> Result<()> {
             } else {
                 TimestampSource::Producer
             };
-            let log = log_options().timestamps(source).open(directory)?;
+            let settings = log_options().settings.timestamps(source);
+            let log = log_options().settings(settings).open(directory)?;
             match workload {
                 "read" | "read-log-time" => append::<1>(&log),
                 "read-header" => append_with_header(&log),
@@ -214,7 +215,7 @@ fn run(workload: &str, directory: &Path) -> Result<()> {
 
 fn log_options() -> PartitionOptions {
     Partition::options()
-        .durability(Durability::Written)
+        .settings(TopicOptions::new().durability(Durability::Written))
         .maintenance(Maintenance::Manual)
 }
 

@@ -6,7 +6,7 @@
 
 use crate::disk::{Fault, Operation, SimDisk, sim::BEFORE_OPERATION};
 use crate::error::unless;
-use crate::support::{repeat, size};
+use crate::support::{Adjust, repeat, size};
 use crate::{
     Broker, Clock, Compaction, Durability, ErrorKind, Maintenance, Partition, Reader, Record,
     Result, StartAt, Table, Timestamp, TopicOptions,
@@ -111,13 +111,15 @@ fn read_partition(seed: u64) -> Result<()> {
     );
     let [compacts, truncates, deletes, fails] = [1, 2, 4, 8].map(|bit| seed & bit != 0);
     let options = Partition::options()
-        .segment_bytes_max(4096)
+        .settings(TopicOptions::new().segment_bytes_max(4096))
         .maintenance(Maintenance::Manual)
         .clock(clock.clone());
-    let options = options.compaction(if compacts {
-        Compaction::ByKey(HOUR)
-    } else {
-        Compaction::Off
+    let options = options.adjust(|settings| {
+        settings.compaction(if compacts {
+            Compaction::ByKey(HOUR)
+        } else {
+            Compaction::Off
+        })
     });
     let mut log = options.clone().open_in(disk.root())?;
     (0..random.u8(..8)).try_for_each(|_| append(&log, 0, &mut random))?;

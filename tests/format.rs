@@ -144,7 +144,7 @@ fn read_state(bytes: &[u8]) -> [Vec<u64>; 4] {
 fn the_page_describes_the_files() {
     let path = &*TempDir::new();
     let log = Partition::options()
-        .segment_bytes_max(64 << 10)
+        .settings(TopicOptions::new().segment_bytes_max(64 << 10))
         .open(path)
         .unwrap();
     for number in 0..300 {

@@ -11,18 +11,21 @@ use fastrand::Rng;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
-use support::TempDir;
+use support::{Adjust, TempDir};
 
 const NOW: Duration = Duration::ZERO;
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn options(clock: &Clock) -> PartitionOptions {
     let options = Partition::options()
-        .segment_bytes_max(4096)
-        .batch_bytes_max(2048)
+        .settings(
+            TopicOptions::new()
+                .segment_bytes_max(4096)
+                .batch_bytes_max(2048),
+        )
         .clock(clock.clone());
     options
-        .compaction(Compaction::ByKey(HOUR))
+        .adjust(|settings| settings.compaction(Compaction::ByKey(HOUR)))
         .maintenance(Maintenance::Manual)
 }
 
@@ -236,7 +239,7 @@ fn purge(clock: &Clock, log: &Partition) {
 fn old_records_of_a_compacted_log_expire() {
     let clock = clock();
     let log = options(&clock)
-        .retention(Retention::Age(HOUR * 24))
+        .adjust(|settings| settings.retention(Retention::Age(HOUR * 24)))
         .open_in(SimDisk::new(1).root())
         .unwrap();
     log.append([Record::new("1").key("old")]).wait().unwrap();
@@ -414,12 +417,17 @@ fn many_large_keys_are_compacted_in_several_passes() {
     }
     let directory = TempDir::new();
     let options = Partition::options()
-        .segment_bytes_max(16 << 20)
-        .batch_bytes_max(2 << 20)
+        .settings(
+            TopicOptions::new()
+                .segment_bytes_max(16 << 20)
+                .batch_bytes_max(2 << 20),
+        )
         .maintenance(Maintenance::Manual);
-    let options = options
-        .compaction(Compaction::ByKey(HOUR))
-        .durability(annals::Durability::Written);
+    let options = options.adjust(|settings| {
+        settings
+            .compaction(Compaction::ByKey(HOUR))
+            .durability(annals::Durability::Written)
+    });
     let log = options.open(&*directory).unwrap();
     let mut key = vec![0; 1 << 20];
     for number in 0..200 {
@@ -481,9 +489,11 @@ fn a_table_has_what_was_confirmed_while_it_is_compacted() {
 
 #[test]
 fn compaction_gets_past_a_batch_that_is_longer_than_its_steps() {
-    let options = options(&clock())
-        .batch_bytes_max(16 << 20)
-        .segment_bytes_max(10 << 20);
+    let options = options(&clock()).adjust(|settings| {
+        settings
+            .batch_bytes_max(16 << 20)
+            .segment_bytes_max(10 << 20)
+    });
     let log = options.open_in(SimDisk::new(1).root()).unwrap();
     let large = vec![7; 9 << 20];
     for value in [&large, &vec![7], &large] {

@@ -5,7 +5,7 @@
 use annals::disk::SimDisk;
 use annals::{
     Clock, Compaction, Durability, Error, ErrorKind, Maintenance, Partition, PartitionOptions,
-    Record, Result, Timestamp,
+    Record, Result, Timestamp, TopicOptions,
 };
 use annals_fuzz as _;
 use crc_fast::crc32_iscsi as checksum;
@@ -89,12 +89,16 @@ fuzz_target!(|input: &[u8]| {
     }
 });
 
-fn options() -> PartitionOptions {
-    let options = Partition::options()
+fn settings() -> TopicOptions {
+    TopicOptions::new()
         .segment_bytes_max(4096)
         .batch_bytes_max(2000)
-        .read_level(Durability::Written);
-    options
+        .read_level(Durability::Written)
+}
+
+fn options() -> PartitionOptions {
+    Partition::options()
+        .settings(settings())
         .clock(Clock::manual(Timestamp::from_millis(0)))
         .maintenance(Maintenance::Manual)
 }
@@ -107,10 +111,10 @@ fn sample(pages: usize, ending: Ending) -> Result<Sample> {
     } else {
         Compaction::Off
     };
-    let log = options()
+    let settings = settings()
         .segment_bytes_max(4096 * pages as u64)
-        .compaction(compaction)
-        .open_in(disk.root())?;
+        .compaction(compaction);
+    let log = options().settings(settings).open_in(disk.root())?;
     for offset in (0..40_u8).step_by(2) {
         let (value, time) = (
             vec![offset; 700 * pages],
@@ -366,7 +370,8 @@ fn change(
     let (Some(durable), before) = (&sample.durable, disk.after_kill()) else {
         return;
     };
-    let Some(log) = unless_damaged(options().compaction(BY_KEY).open_in(disk.root())) else {
+    let options = options().settings(settings().compaction(BY_KEY));
+    let Some(log) = unless_damaged(options.open_in(disk.root())) else {
         return;
     };
     let removed = log.recovery_report().unwrap().removed_files;

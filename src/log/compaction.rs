@@ -805,14 +805,15 @@ mod tests {
     use crate::schedule::Schedule;
     use crate::settings::Compaction;
     use crate::settings::TopicOptions;
+    use crate::support::Adjust;
     use std::collections::BTreeMap;
 
     fn open(disk: &SimDisk) -> Partition {
         let options = Partition::options()
-            .segment_bytes_max(4096)
+            .settings(TopicOptions::new().segment_bytes_max(4096))
             .maintenance(Maintenance::Manual);
         options
-            .compaction(Compaction::ByKey(Duration::from_secs(60)))
+            .adjust(|settings| settings.compaction(Compaction::ByKey(Duration::from_secs(60))))
             .open_in(disk.root())
             .unwrap()
     }

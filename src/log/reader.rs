@@ -434,6 +434,8 @@ mod tests {
     use super::*;
     use crate::disk::{Fault, Operation, SimDisk};
     use crate::log::lookup;
+    use crate::settings::TopicOptions;
+    use crate::support::Adjust;
     use crate::{Clock, Compaction, Maintenance, Partition, Record, Timestamp};
     use std::time::Duration;
 
@@ -537,11 +539,11 @@ mod tests {
             Duration::from_secs(3600),
         );
         let options = Partition::options()
-            .segment_bytes_max(4096)
+            .settings(TopicOptions::new().segment_bytes_max(4096))
             .maintenance(Maintenance::Manual);
         let log = options
             .clock(clock.clone())
-            .compaction(Compaction::ByKey(hour))
+            .adjust(|settings| settings.compaction(Compaction::ByKey(hour)))
             .open_in(SimDisk::new(1).root())?;
         for key in ["a", "b", "c"] {
             log.append([

@@ -557,13 +557,17 @@ mod tests {
     use super::*;
     use crate::Partition;
     use crate::disk::{Fault, Operation, SimDisk};
+    use crate::support::Adjust;
     use crate::{Compaction, PartitionOptions, Record};
     use std::time::Duration;
 
     fn options() -> PartitionOptions {
         Partition::options()
-            .segment_bytes_max(4096)
-            .batch_bytes_max(2048)
+            .settings(
+                TopicOptions::new()
+                    .segment_bytes_max(4096)
+                    .batch_bytes_max(2048),
+            )
             .maintenance(Maintenance::Manual)
     }
 
@@ -651,7 +655,7 @@ mod tests {
     fn a_damaged_merged_file_does_not_replace_its_originals() -> Result<()> {
         let (disk, backup) = (SimDisk::new(1), SimDisk::new(2));
         let log = options()
-            .compaction(Compaction::ByKey(Duration::from_secs(1)))
+            .adjust(|settings| settings.compaction(Compaction::ByKey(Duration::from_secs(1))))
             .open_in(disk.root())?;
         for _ in 0..2 {
             (0..200).for_each(|_| drop(log.append([Record::new("x").key("k")])));
@@ -679,7 +683,7 @@ mod tests {
     fn damaged_beside_originals(log_start: u64) -> Result<(SimDisk, String)> {
         let disk = SimDisk::new(1);
         let log = options()
-            .compaction(Compaction::ByKey(Duration::from_secs(1)))
+            .adjust(|settings| settings.compaction(Compaction::ByKey(Duration::from_secs(1))))
             .open_in(disk.root())?;
         log.append([Record::new("x").key("first")]).wait()?;
         (1..200).for_each(|_| drop(log.append([Record::new("x").key("k")])));

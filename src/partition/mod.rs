@@ -107,7 +107,8 @@ impl Partition {
     /// The default options, to change them and then open a partition by itself.
     ///
     #[doc = example!(path)]
-    /// let log = Partition::options().retention(Retention::Bytes(1 << 30)).open(&path)?;
+    /// let settings = TopicOptions::new().retention(Retention::Bytes(1 << 30));
+    /// let log = Partition::options().settings(settings).open(&path)?;
     #[doc = example!(end)]
     pub fn options() -> PartitionOptions {
         PartitionOptions::default()
@@ -561,7 +562,8 @@ impl Partition {
     ///
     #[doc = example!(options)]
     /// let day = Duration::from_secs(86_400);
-    /// let log = options.compaction(Compaction::ByKey(day)).open_in(disk.root())?;
+    /// let settings = TopicOptions::new().compaction(Compaction::ByKey(day));
+    /// let log = options.settings(settings).open_in(disk.root())?;
     /// log.append([Record::new("12 Secret Street").key("alice")]).wait()?;
     /// log.append([Record::tombstone().key("alice")]).wait()?;
     /// log.compact()?;

@@ -6,23 +6,23 @@ use crate::disk::{Directory, Lock, RealDirectory, WriteMode};
 use crate::log::journal::{FileName, JournalView, PartitionKey};
 use crate::log::{Shared, SharedOptions};
 use crate::partition::Partition;
-use crate::receipt::Durability;
-use crate::record::{TimestampSource, TopicPartition};
+
+use crate::record::TopicPartition;
 use crate::schedule::{self, Maintenance};
-use crate::settings::{Compaction, Retention, TopicOptions};
+use crate::settings::TopicOptions;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// The options of a partition that is opened by itself.
 ///
 /// ```
-/// use annals::{Durability, Partition, Retention};
+/// use annals::{Durability, Partition, Retention, TopicOptions};
 /// use std::time::Duration;
 ///
-/// let options = Partition::options()
+/// let settings = TopicOptions::new()
 ///     .retention(Retention::Age(Duration::from_secs(7 * 86_400)))
 ///     .durability(Durability::Written);
+/// let options = Partition::options().settings(settings).disk_bytes_max(10 << 30);
 /// # let directory = std::env::temp_dir().join(format!("annals-options-{}", std::process::id()));
 /// let log = options.open(&directory)?;
 /// # log.close()?;
@@ -31,123 +31,26 @@ use std::time::Duration;
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct PartitionOptions {
-    settings: TopicOptions,
+    /// The settings that a topic would have.
+    pub settings: TopicOptions,
     shared: SharedOptions,
 }
 
 impl PartitionOptions {
     setters! {
-        /// Replaces all settings that a topic has, too. `partitions` has no meaning here.
+        /// The settings that a topic would have, such as retention and durability.
         ///
-        #[doc = setter_example!(disk)]
-        /// let settings = TopicOptions::new().retention(Retention::Bytes(1 << 30));
-        /// let log = Partition::options().settings(settings).open_in(disk.root())?;
-        #[doc = example!(end)]
-        settings: TopicOptions => settings;
-
-        /// The size in bytes at which the partition begins a new file.
-        ///
-        /// The default is 64 MiB, or a quarter of a [`Retention::Bytes`] or of `disk_bytes_max`.
-        ///
-        /// The size must be between 4 KiB and 1 GiB. A batch that is larger gets a file of its own.
+        /// The default is [`TopicOptions::new`]. `partitions` has no meaning here.
         ///
         #[doc = setter_example!(options)]
-        /// let log = options.segment_bytes_max(4096).open_in(disk.root())?;
-        /// log.append([Record::new(&[0; 3000])]).wait()?;
-        /// log.append([Record::new(&[0; 3000])]).wait()?;
-        /// assert_eq!(log.stats()?.segment_count, 2);
-        #[doc = example!(end)]
-        segment_bytes_max: u64 => settings.segment_bytes_max;
-
-        /// The age at which the partition begins a new file.
-        ///
-        /// The default is 7 days. The age must be at least a second.
-        ///
-        /// Only complete files are deleted, so records may stay this much longer than their
-        /// retention says.
-        ///
-        #[doc = setter_example!(options)]
-        /// let log = options.segment_age_max(Duration::from_secs(3600)).open_in(disk.root())?;
-        /// log.append([Record::new("early")]).wait()?;
-        /// clock.advance(Duration::from_secs(3600));
-        /// log.append([Record::new("late")]).wait()?;
-        /// assert_eq!(log.stats()?.segment_count, 2);
-        #[doc = example!(end)]
-        segment_age_max: Duration => settings.segment_age_max;
-
-        /// The size in bytes of the largest batch, as it is stored.
-        ///
-        /// The default is 1 MiB.
-        ///
-        /// The size must be between 1 KiB and 64 MiB.
-        ///
-        #[doc = setter_example!(disk)]
-        /// let log = Partition::options().batch_bytes_max(1024).open_in(disk.root())?;
-        /// assert_eq!(log.append([Record::new(&[0; 2000])]).wait().unwrap_err().kind(), ErrorKind::TooLarge);
-        #[doc = example!(end)]
-        batch_bytes_max: u32 => settings.batch_bytes_max;
-
-        /// How long records are kept.
-        ///
-        /// The default is for ever.
-        ///
-        #[doc = setter_example!(options)]
-        /// let log = options.retention(Retention::Bytes(2000)).segment_bytes_max(4096).open_in(disk.root())?;
+        /// let settings = TopicOptions::new().retention(Retention::Bytes(2000));
+        /// let log = options.settings(settings.segment_bytes_max(4096)).open_in(disk.root())?;
         /// log.append([Record::new(&[0; 3000])]).wait()?;
         /// log.append([Record::new(&[0; 3000])]).wait()?;
         /// log.maintain()?;
         /// assert_eq!(log.log_start_offset(), 1);
         #[doc = example!(end)]
-        retention: Retention => settings.retention;
-
-        /// Whether only the last record of each key is kept.
-        ///
-        /// The default is that all records stay.
-        ///
-        #[doc = setter_example!(options)]
-        /// let a_day = Duration::from_secs(86_400);
-        /// let log = options.compaction(Compaction::ByKey(a_day)).segment_bytes_max(4096).open_in(disk.root())?;
-        /// for version in 0..3 {
-        ///     log.append([Record::new(&[version; 3000]).key("logo")]).wait()?; // each fills a file
-        /// }
-        /// log.maintain()?;
-        /// // Version 0 is gone. Version 1 stays until the file of version 2 is complete.
-        /// assert_eq!(log.read(0).next().unwrap()?.first().unwrap().offset(), 1);
-        #[doc = example!(end)]
-        compaction: Compaction => settings.compaction;
-
-        /// Which timestamps records get.
-        ///
-        /// The default is [`TimestampSource::Producer`].
-        ///
-        #[doc = setter_example!()]
-        /// // The records come from devices whose clocks may be wrong.
-        /// let options = Partition::options().timestamps(TimestampSource::Append);
-        #[doc = example!(end)]
-        timestamps: TimestampSource => settings.timestamps;
-
-        /// The level that the receipt of an append waits for.
-        ///
-        /// The default is [`Durability::Durable`].
-        ///
-        #[doc = setter_example!(options)]
-        /// let log = options.durability(Durability::Written).open_in(disk.root())?;
-        /// log.append([Record::new("42")]).wait()?; // does not wait for the disk
-        /// assert_eq!((log.log_end_offset(), log.durable_offset()), (1, 0));
-        #[doc = example!(end)]
-        durability: Durability => settings.durability;
-
-        /// The level that a record needs before a reader returns it.
-        ///
-        /// The default is [`Durability::Durable`]: a record that was returned is never lost.
-        ///
-        #[doc = setter_example!(options)]
-        /// let log = options.read_level(Durability::Written).open_in(disk.root())?;
-        /// log.append_with(Durability::Written, [Record::new("42")]).wait()?;
-        /// assert_eq!(log.read(0).next().unwrap()?.len(), 1);
-        /// assert_eq!(log.durable_offset(), 0); // reading has not caused a sync
-        #[doc = example!(end)]
-        read_level: Durability => settings.read_level;
+        settings: TopicOptions => settings;
 
         /// Limits the disk space of the log, in bytes.
         ///
@@ -173,7 +76,8 @@ impl PartitionOptions {
         /// waits for the disk, whatever its durability is.
         ///
         #[doc = setter_example!(options)]
-        /// let log = options.unsynced_bytes_max(4096).durability(Durability::Written).open_in(disk.root())?;
+        /// let settings = TopicOptions::new().durability(Durability::Written);
+        /// let log = options.settings(settings).unsynced_bytes_max(4096).open_in(disk.root())?;
         /// log.append([Record::new(&[0; 10_000])]).wait()?;
         /// log.append([Record::new(&[0; 10_000])]).wait()?; // waits until the first record is synced
         /// assert_eq!(log.durable_offset(), 1);
@@ -230,7 +134,7 @@ impl PartitionOptions {
     /// Opens the partition at `path`, and creates the directory if it is missing.
     ///
     #[doc = example!(path)]
-    /// let log = Partition::options().durability(Durability::Written).open(&path)?;
+    /// let log = Partition::options().disk_bytes_max(10 << 30).open(&path)?;
     /// assert!(path.is_dir());
     #[doc = example!(end)]
     ///
@@ -280,7 +184,8 @@ impl PartitionOptions {
     #[doc = example!(path)]
     /// let writer = Partition::open(&path)?;
     /// writer.append_with(Durability::Written, [Record::new("42")]).wait()?;
-    /// let viewer = Partition::options().read_level(Durability::Written).open_read_only(&path)?;
+    /// let settings = TopicOptions::new().read_level(Durability::Written);
+    /// let viewer = Partition::options().settings(settings).open_read_only(&path)?;
     /// assert_eq!(viewer.read(0).next().unwrap()?.len(), 1);
     #[doc = example!(end)]
     ///

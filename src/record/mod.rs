@@ -48,7 +48,8 @@ use std::sync::Arc;
 /// The source of the timestamps of stored records.
 ///
 #[doc = example!(options)]
-/// let log = options.timestamps(TimestampSource::Append).open_in(disk.root())?;
+/// let settings = TopicOptions::new().timestamps(TimestampSource::Append);
+/// let log = options.settings(settings).open_in(disk.root())?;
 /// log.append([Record::new("42").timestamp(Timestamp::from_millis(-1))]).wait()?;
 /// let records = log.read(0).next().unwrap()?;
 /// assert_eq!(records.first().unwrap().timestamp(), clock.timestamp());

@@ -2,7 +2,7 @@
 
 use crate::process::{Run, feed, on, piped, run, tool, with_topic};
 use crate::support::{TempDir, skip};
-use annals::{Broker, Partition, Record};
+use annals::{Broker, Partition, Record, TopicOptions};
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -188,7 +188,7 @@ fn a_refused_partition_leaves_no_directory() {
     let (dir, data) = with_topic("orders");
     let (log, in_topic) = (dir.join("log"), data.join("orders/1"));
     Partition::options()
-        .segment_bytes_max(1)
+        .settings(TopicOptions::new().segment_bytes_max(1))
         .open(&log)
         .unwrap_err();
     Partition::open(&in_topic).unwrap_err();

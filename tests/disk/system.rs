@@ -188,7 +188,7 @@ fn limits_of_the_process_are_errors() {
 fn open_log(directory: &RealDirectory, name: &str) -> Partition {
     let options = Partition::options()
         .maintenance(Maintenance::Manual)
-        .durability(Durability::Written);
+        .settings(TopicOptions::new().durability(Durability::Written));
     options
         .open_in(directory.create_directory(name).unwrap())
         .unwrap()

@@ -64,9 +64,9 @@ fn the_next_file_of_a_fast_log_is_prepared_and_is_no_damage() {
         // The clock stands still, so the log grows fast.
         let options = Partition::options()
             .clock(Clock::manual(Timestamp::from_millis(0)))
-            .segment_bytes_max(6 << 20);
+            .settings(TopicOptions::new().segment_bytes_max(6 << 20));
         options
-            .durability(Durability::Written)
+            .adjust(|settings| settings.durability(Durability::Written))
             .open_in(disk.root())
             .unwrap()
     };
@@ -166,7 +166,7 @@ fn a_wrong_batch_is_refused_and_nothing_is_stored() {
         assert_kind(
             ErrorKind::InvalidInput,
             options()
-                .segment_bytes_max(bytes)
+                .adjust(|settings| settings.segment_bytes_max(bytes))
                 .open_in(disk.after_kill().root()),
         );
     }
@@ -224,7 +224,7 @@ fn both_ways_to_write_can_alternate() {
     .enumerate()
     {
         let log = options()
-            .segment_bytes_max(1 << 14)
+            .adjust(|settings| settings.segment_bytes_max(1 << 14))
             .write_mode(mode)
             .open(&*place)
             .unwrap();
@@ -243,7 +243,7 @@ fn a_fast_log_uses_all_space_of_the_disk() {
     let disk = SimDisk::new(1);
     disk.set_budget(7 << 20);
     let options = Partition::options()
-        .durability(Durability::Written)
+        .settings(TopicOptions::new().durability(Durability::Written))
         .maintenance(Maintenance::Manual);
     let log = options
         .clock(Clock::manual(Timestamp::from_millis(0)))
@@ -348,13 +348,13 @@ fn appends_after_a_kill_fill_the_reserved_space() {
     for (segment_bytes_max, file_count) in [(1 << 20, 1), (104_000, 2)] {
         let disk = SimDisk::new(1);
         let log = options()
-            .segment_bytes_max(1 << 20)
+            .adjust(|settings| settings.segment_bytes_max(1 << 20))
             .open_in(disk.root())
             .unwrap();
         (0..92).for_each(|_| append(&log));
         let disk = disk.after_kill();
         let log = options()
-            .segment_bytes_max(segment_bytes_max)
+            .adjust(|settings| settings.segment_bytes_max(segment_bytes_max))
             .open_in(disk.root())
             .unwrap();
         let writes = disk.count(Operation::Write);

@@ -67,7 +67,7 @@ fn a_file_that_could_not_be_removed_goes_with_the_last_segment() {
     let open = |disk: &SimDisk| {
         Partition::options()
             .maintenance(Maintenance::Manual)
-            .segment_bytes_max(4096)
+            .settings(TopicOptions::new().segment_bytes_max(4096))
             .open_in(disk.root())
     };
     let log = open(&disk).unwrap();
@@ -92,7 +92,7 @@ fn a_kill_before_the_first_sync_brings_no_deleted_record_back() {
     let disk = SimDisk::new(1);
     let open = || {
         options()
-            .durability(Durability::Written)
+            .adjust(|settings| settings.durability(Durability::Written))
             .open_in(disk.root())
             .unwrap()
     };

@@ -59,7 +59,7 @@ fn disk_bytes_max_deletes_old_records_or_refuses_new_ones() {
 
     let log = options()
         .disk_bytes_max(40_000)
-        .retention(Retention::Age(HOUR))
+        .adjust(|settings| settings.retention(Retention::Age(HOUR)))
         .open_in(disk.root())
         .unwrap();
     // This reader keeps the first file open. Its space is needed.
@@ -74,10 +74,11 @@ fn disk_bytes_max_deletes_old_records_or_refuses_new_ones() {
     assert_kind(ErrorKind::OutOfRange, slow.next().unwrap());
     // What can never fit deletes nothing.
     log.close().unwrap();
-    let log = options()
-        .disk_bytes_max(40_000)
-        .retention(Retention::Age(HOUR))
-        .batch_bytes_max(1 << 20);
+    let log = options().disk_bytes_max(40_000).adjust(|settings| {
+        settings
+            .retention(Retention::Age(HOUR))
+            .batch_bytes_max(1 << 20)
+    });
     let log = log.open_in(disk.root()).unwrap();
     assert_kind(
         ErrorKind::NoSpace,

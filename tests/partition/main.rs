@@ -29,15 +29,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
-use support::{TempDir, size};
+use support::{Adjust, TempDir, size};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Small files, and no thread of its own.
 fn options() -> PartitionOptions {
     Partition::options()
-        .segment_bytes_max(4096)
-        .batch_bytes_max(2048)
+        .settings(
+            TopicOptions::new()
+                .segment_bytes_max(4096)
+                .batch_bytes_max(2048),
+        )
         .maintenance(Maintenance::Manual)
 }
 
@@ -60,10 +63,12 @@ fn assert_kind<T>(kind: ErrorKind, result: annals::Result<T>) {
 }
 
 fn small() -> PartitionOptions {
-    Partition::options()
-        .segment_bytes_max(4096)
-        .batch_bytes_max(2048)
-        .durability(Durability::Written)
+    Partition::options().settings(
+        TopicOptions::new()
+            .segment_bytes_max(4096)
+            .batch_bytes_max(2048)
+            .durability(Durability::Written),
+    )
 }
 
 fn append_until(log: &Partition, until: u64) {
@@ -90,7 +95,7 @@ fn open(disk: &SimDisk, clock: &Clock) -> Broker {
 /// Options for a log in which each file has ten records of [`fill`].
 fn small_files() -> annals::PartitionOptions {
     Partition::options()
-        .segment_bytes_max(4096)
+        .settings(TopicOptions::new().segment_bytes_max(4096))
         .maintenance(Maintenance::Manual)
 }
 

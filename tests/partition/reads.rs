@@ -6,7 +6,7 @@ use super::*;
 fn a_reader_can_wait_for_records() {
     let directory = TempDir::new();
     let log = Partition::options()
-        .durability(Durability::Written)
+        .settings(TopicOptions::new().durability(Durability::Written))
         .open(&*directory)
         .unwrap();
     let follow = |log: Partition| {
@@ -208,7 +208,7 @@ fn a_lookup_uses_the_index_of_a_complete_segment_unless_it_is_damaged() -> annal
     let disk = SimDisk::new(1);
     let log = Partition::options()
         .maintenance(Maintenance::Manual)
-        .segment_bytes_max(4 << 20)
+        .settings(TopicOptions::new().segment_bytes_max(4 << 20))
         .open_in(disk.root())?;
     (0..100).for_each(|_| drop(log.append([Record::new(&[7; 50_000])])));
     log.flush().wait()?;

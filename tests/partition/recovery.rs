@@ -33,7 +33,7 @@ fn an_old_footer_behind_a_new_batch_is_no_seal() {
     let open = || {
         Partition::options()
             .maintenance(Maintenance::Manual)
-            .durability(Durability::Written)
+            .settings(TopicOptions::new().durability(Durability::Written))
             .open(&*directory)
             .unwrap()
     };
@@ -66,14 +66,16 @@ fn a_kill_in_a_compaction_leaves_nothing_to_repair() -> Result<()> {
             SimDisk::new(step),
             small_files()
                 .disk_bytes_max(1 << 30)
-                .compaction(annals::Compaction::ByKey(HOUR)),
+                .adjust(|settings| settings.compaction(annals::Compaction::ByKey(HOUR))),
         );
         let log = options.clone().open_in(disk.root())?;
         fill(&log, 25)?;
         log.maintain()?;
         fill(&log, 10)?;
         log.close()?;
-        let log = options.segment_bytes_max(1 << 16).open_in(disk.root())?;
+        let log = options
+            .adjust(|settings| settings.segment_bytes_max(1 << 16))
+            .open_in(disk.root())?;
         disk.stop_after(step);
         if log.maintain().is_ok() {
             break;

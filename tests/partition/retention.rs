@@ -8,10 +8,11 @@ fn retention_deletes_the_oldest_files_by_age_or_by_size() {
     let disk = &SimDisk::new(1);
     let clock = Clock::manual(Timestamp::from_millis(1_700_000_000_000));
     let day = HOUR * 24;
-    let log = options()
-        .clock(clock.clone())
-        .retention(Retention::AgeOrBytes(day, 20_000))
-        .segment_age_max(day);
+    let log = options().clock(clock.clone()).adjust(|settings| {
+        settings
+            .retention(Retention::AgeOrBytes(day, 20_000))
+            .segment_age_max(day)
+    });
     let log = log.open_in(disk.root()).unwrap();
     for hour in 0..100 {
         // A wrong timestamp keeps no record.
@@ -45,10 +46,9 @@ fn retention_by_age_works_for_a_log_with_few_records() {
     let clock = Clock::manual(Timestamp::from_millis(1_700_000_000_000));
     let options = options()
         .clock(clock.clone())
-        .segment_bytes_max(1 << 20)
-        .segment_age_max(HOUR);
+        .adjust(|settings| settings.segment_bytes_max(1 << 20).segment_age_max(HOUR));
     let log = options
-        .retention(Retention::Age(HOUR * 10))
+        .adjust(|settings| settings.retention(Retention::Age(HOUR * 10)))
         .open_in(disk.root())
         .unwrap();
     for minute in 0..60 * 24 {
@@ -75,10 +75,11 @@ fn retention_works_for_programs_that_run_for_a_moment() {
     let disk = &SimDisk::new(1);
     let clock = Clock::manual(Timestamp::from_millis(1_700_000_000_000));
     for _ in 0..100 {
-        let options = options()
-            .clock(clock.clone())
-            .retention(Retention::Age(HOUR * 40))
-            .segment_age_max(HOUR);
+        let options = options().clock(clock.clone()).adjust(|settings| {
+            settings
+                .retention(Retention::Age(HOUR * 40))
+                .segment_age_max(HOUR)
+        });
         let log = options.open_in(disk.root()).unwrap();
         log.append([Record::new("a")]).wait().unwrap();
         log.close().unwrap();
@@ -100,7 +101,7 @@ fn records_become_older_also_in_programs_that_only_read_for_a_moment() {
     let open = || {
         options()
             .clock(clock.clone())
-            .retention(Retention::Age(HOUR))
+            .adjust(|settings| settings.retention(Retention::Age(HOUR)))
             .open_in(disk.root())
             .unwrap()
     };
@@ -119,8 +120,11 @@ fn records_become_older_also_in_programs_that_only_read_for_a_moment() {
 fn retention_deletes_nothing_that_a_power_cut_could_take_back() {
     let disk = &SimDisk::new(1);
     let log = options()
-        .durability(Durability::Written)
-        .retention(Retention::Bytes(5000))
+        .adjust(|settings| {
+            settings
+                .durability(Durability::Written)
+                .retention(Retention::Bytes(5000))
+        })
         .open_in(disk.root())
         .unwrap();
     log.append([Record::new("a")]).wait().unwrap();
@@ -142,10 +146,11 @@ fn after_two_crashes_old_logs_keep_their_new_records() {
     let disk = &SimDisk::new(1);
     let clock = Clock::manual(Timestamp::from_millis(1_700_000_000_000));
     let open = |disk: &SimDisk| {
-        let options = options()
-            .clock(clock.clone())
-            .durability(Durability::Written)
-            .retention(Retention::Age(HOUR));
+        let options = options().clock(clock.clone()).adjust(|settings| {
+            settings
+                .durability(Durability::Written)
+                .retention(Retention::Age(HOUR))
+        });
         options.open_in(disk.root()).unwrap()
     };
     let log = open(disk);
@@ -166,10 +171,11 @@ fn after_two_crashes_old_logs_keep_their_new_records() {
 fn records_do_not_become_older_by_a_truncation_and_any_age_is_possible() {
     let disk = &SimDisk::new(1);
     let clock = Clock::manual(Timestamp::from_millis(1_700_000_000_000));
-    let options = options()
-        .clock(clock.clone())
-        .retention(Retention::Age(HOUR * 10))
-        .segment_age_max(HOUR);
+    let options = options().clock(clock.clone()).adjust(|settings| {
+        settings
+            .retention(Retention::Age(HOUR * 10))
+            .segment_age_max(HOUR)
+    });
     let log = options.open_in(disk.root()).unwrap();
     for _ in 0..3 {
         log.append([Record::new("a")]).wait().unwrap();
@@ -180,7 +186,7 @@ fn records_do_not_become_older_by_a_truncation_and_any_age_is_possible() {
     log.maintain().unwrap();
     assert_eq!(read(&log, 0), [0, 1, 2]);
     let forever = self::options()
-        .retention(Retention::Age(Duration::MAX))
+        .adjust(|settings| settings.retention(Retention::Age(Duration::MAX)))
         .open_in(SimDisk::new(2).root())
         .unwrap();
     forever.append([Record::new("a")]).wait().unwrap();
@@ -191,13 +197,13 @@ fn records_do_not_become_older_by_a_truncation_and_any_age_is_possible() {
 #[test]
 fn retention_by_size_counts_records_only() {
     let options = Partition::options()
-        .durability(Durability::Written)
+        .settings(TopicOptions::new().durability(Durability::Written))
         .maintenance(Maintenance::Manual);
     let options = options
         .clock(Clock::manual(Timestamp::from_millis(0)))
-        .segment_bytes_max(4 << 20);
+        .adjust(|settings| settings.segment_bytes_max(4 << 20));
     let log = options
-        .retention(Retention::Bytes(3 << 20))
+        .adjust(|settings| settings.retention(Retention::Bytes(3 << 20)))
         .open_in(SimDisk::new(1).root())
         .unwrap();
     // The second file has 2.3 MiB of records, and 4 MiB are reserved.
@@ -216,7 +222,7 @@ fn damage_does_not_stop_the_retention() {
     let (disk, clock) = (SimDisk::new(1), Clock::manual(Timestamp::from_millis(0)));
     let options = options()
         .clock(clock.clone())
-        .retention(Retention::Age(HOUR));
+        .adjust(|settings| settings.retention(Retention::Age(HOUR)));
     let log = options.clone().open_in(disk.root()).unwrap();
     (0..30).for_each(|_| assert!(log.append([Record::new(&[7; 1000])]).wait().is_ok()));
     log.close().unwrap();
@@ -250,7 +256,7 @@ fn a_wrong_clock_does_not_make_records_old() {
         let clock = Clock::manual(Timestamp::from_millis(0));
         let open = || {
             let options = Partition::options()
-                .retention(Retention::Age(RETENTION))
+                .settings(TopicOptions::new().retention(Retention::Age(RETENTION)))
                 .clock(clock.clone());
             options
                 .maintenance(Maintenance::Manual)
@@ -318,7 +324,7 @@ fn records_become_older_if_a_program_starts_more_than_once_a_second() -> Result<
     let (disk, clock) = (SimDisk::new(1), Clock::manual(Timestamp::from_millis(0)));
     let open = || {
         small_files()
-            .retention(Retention::Age(10 * SECOND))
+            .adjust(|settings| settings.retention(Retention::Age(10 * SECOND)))
             .clock(clock.clone())
             .open_in(disk.root())
     };
@@ -340,7 +346,7 @@ fn a_file_that_cannot_be_read_is_not_old_because_an_empty_one_follows() -> Resul
     );
     let log = small_files()
         .clock(clock.clone())
-        .retention(Retention::Age(DAY))
+        .adjust(|settings| settings.retention(Retention::Age(DAY)))
         .open_in(disk.root())?;
     clock.advance(2 * DAY);
     write_letters(&log, "abcde", 900)?;

@@ -9,7 +9,7 @@ fn the_background_thread_syncs_before_appends_have_to() {
         .clock(Clock::manual(Timestamp::from_millis(0)))
         .unsynced_bytes_max(1 << 20);
     let log = options
-        .durability(Durability::Written)
+        .adjust(|settings| settings.durability(Durability::Written))
         .open_in(SimDisk::new(1).root())
         .unwrap();
     // The first segment is synced at once.
@@ -31,10 +31,10 @@ fn an_append_at_the_limit_goes_on_when_one_segment_is_synced() {
     let disk = SimDisk::new(1);
     let options = Partition::options()
         .maintenance(Maintenance::Manual)
-        .segment_bytes_max(64 << 10)
+        .settings(TopicOptions::new().segment_bytes_max(64 << 10))
         .unsynced_bytes_max(256 << 10);
     let log = options
-        .durability(Durability::Written)
+        .adjust(|settings| settings.durability(Durability::Written))
         .open_in(disk.root())
         .unwrap();
     let append = |log: &Partition| assert!(log.append([Record::new(&[7; 60_000])]).wait().is_ok());
@@ -112,7 +112,7 @@ fn a_burst_is_synced_when_many_files_are_full_or_a_second_is_over() {
 #[test]
 fn a_flush_returns_the_error_of_a_dropped_receipt() {
     let log = Partition::options()
-        .batch_bytes_max(1024)
+        .settings(TopicOptions::new().batch_bytes_max(1024))
         .open_in(SimDisk::new(1).root())
         .unwrap();
     let refused = || log.append([Record::new(&[0; 2000])]);
@@ -177,9 +177,11 @@ fn what_a_failed_sync_has_lost_is_no_damage() {
 #[test]
 fn the_limit_of_unsynced_bytes_holds_after_a_kill() {
     let disk = SimDisk::new(1);
-    let options = options()
-        .segment_bytes_max(8 << 20)
-        .durability(Durability::Written);
+    let options = options().adjust(|settings| {
+        settings
+            .segment_bytes_max(8 << 20)
+            .durability(Durability::Written)
+    });
     let append = |log: &Partition, count| {
         (0..count).for_each(|_| assert!(log.append([Record::new(&[7; 1000])]).wait().is_ok()))
     };

@@ -2,11 +2,11 @@
 //! that was appended. Slow readers have to end with the right value of each key. Compactions are
 //! interrupted at each change of the disk.
 
-use crate::support::{repeat, size};
+use crate::support::{Adjust, repeat, size};
 use annals::disk::{Fault, Operation, SimDisk};
 use annals::{
     Clock, Compaction, ErrorKind, Maintenance, Partition, Reader, Record, RecordRef, Result,
-    Timestamp,
+    Timestamp, TopicOptions,
 };
 use fastrand::Rng;
 use std::collections::BTreeMap;
@@ -157,11 +157,14 @@ impl Follower {
 
 fn open(disk: &SimDisk, clock: &Clock) -> Result<Partition> {
     let options = Partition::options()
-        .segment_bytes_max(4096)
-        .batch_bytes_max(2000)
+        .settings(
+            TopicOptions::new()
+                .segment_bytes_max(4096)
+                .batch_bytes_max(2000),
+        )
         .clock(clock.clone());
     options
-        .compaction(Compaction::ByKey(TOMBSTONE_AGE))
+        .adjust(|settings| settings.compaction(Compaction::ByKey(TOMBSTONE_AGE)))
         .maintenance(Maintenance::Manual)
         .open_in(disk.root())
 }
@@ -352,10 +355,10 @@ fn damage_of_a_compacted_file_is_reported() {
 fn a_full_disk_can_be_compacted() {
     let disk = SimDisk::new(1);
     let options = Partition::options()
-        .compaction(Compaction::ByKey(TOMBSTONE_AGE))
+        .settings(TopicOptions::new().compaction(Compaction::ByKey(TOMBSTONE_AGE)))
         .maintenance(Maintenance::Manual);
     let log = options
-        .segment_bytes_max(1 << 20)
+        .adjust(|settings| settings.segment_bytes_max(1 << 20))
         .clock(crate::clock())
         .open_in(disk.root())
         .unwrap();
@@ -380,7 +383,7 @@ fn no_compaction_follows_on_a_failed_rename() -> Result<()> {
     let (disk, mut model, random) = (SimDisk::new(1), Model::default(), &mut Rng::with_seed(1));
     let clock = crate::clock();
     let plain = Partition::options()
-        .segment_bytes_max(4096)
+        .settings(TopicOptions::new().segment_bytes_max(4096))
         .clock(clock.clone())
         .maintenance(Maintenance::Manual);
     let log = plain.open_in(disk.root())?;

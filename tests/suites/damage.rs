@@ -4,13 +4,16 @@
 use crate::support::size;
 use crate::{clock, read};
 use annals::disk::SimDisk;
-use annals::{ErrorKind, Maintenance, Partition, Record, Result};
+use annals::{ErrorKind, Maintenance, Partition, Record, Result, TopicOptions};
 use fastrand::Rng;
 
 fn open(disk: &SimDisk) -> Result<Partition> {
     let options = Partition::options()
-        .segment_bytes_max(8192)
-        .batch_bytes_max(8000)
+        .settings(
+            TopicOptions::new()
+                .segment_bytes_max(8192)
+                .batch_bytes_max(8000),
+        )
         .clock(clock());
     options
         .maintenance(Maintenance::Manual)

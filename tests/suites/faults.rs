@@ -16,8 +16,11 @@ type Acknowledged = BTreeMap<u64, (u64, bool)>;
 
 fn open(disk: &SimDisk) -> Result<Partition> {
     let options = Partition::options()
-        .segment_bytes_max(4096)
-        .batch_bytes_max(4000)
+        .settings(
+            TopicOptions::new()
+                .segment_bytes_max(4096)
+                .batch_bytes_max(4000),
+        )
         .clock(clock());
     options
         .maintenance(Maintenance::Manual)

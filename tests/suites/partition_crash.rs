@@ -5,7 +5,10 @@
 use crate::support::{repeat, size};
 use crate::{clock, read};
 use annals::disk::{Fault, Operation, SimDisk};
-use annals::{Durability, ErrorKind, Maintenance, Partition, Record, RecordRef, Result, Timestamp};
+use annals::{
+    Durability, ErrorKind, Maintenance, Partition, Record, RecordRef, Result, Timestamp,
+    TopicOptions,
+};
 use fastrand::Rng;
 use std::collections::BTreeSet;
 
@@ -225,8 +228,11 @@ fn open(disk: &SimDisk) -> Result<Partition> {
 
 fn open_with(disk: &SimDisk, disk_bytes_max: u64) -> Result<Partition> {
     let options = Partition::options()
-        .segment_bytes_max(8192)
-        .batch_bytes_max(8000)
+        .settings(
+            TopicOptions::new()
+                .segment_bytes_max(8192)
+                .batch_bytes_max(8000),
+        )
         .clock(clock());
     options
         .disk_bytes_max(disk_bytes_max)

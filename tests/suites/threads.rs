@@ -13,8 +13,11 @@ use std::time::Duration;
 
 fn open(disk: &SimDisk, maintenance: Maintenance) -> Result<Partition> {
     Partition::options()
-        .segment_bytes_max(8192)
-        .batch_bytes_max(8000)
+        .settings(
+            TopicOptions::new()
+                .segment_bytes_max(8192)
+                .batch_bytes_max(8000),
+        )
         .maintenance(maintenance)
         .open_in(disk.root())
 }

@@ -13,6 +13,7 @@ pub mod golden;
 pub mod loop_disk;
 pub mod process;
 
+use annals::{PartitionOptions, TopicOptions};
 use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -27,6 +28,18 @@ pub fn size(quick: u64, ci: u64, full: u64) -> u64 {
         Ok("ci") => ci,
         Ok("full") => full,
         Ok(other) => panic!("ANNALS_PROOF={other}: expected quick, ci or full"),
+    }
+}
+
+/// Lets a test change some settings in the options that its suite shares.
+pub trait Adjust {
+    fn adjust(self, change: impl FnOnce(TopicOptions) -> TopicOptions) -> Self;
+}
+
+impl Adjust for PartitionOptions {
+    fn adjust(self, change: impl FnOnce(TopicOptions) -> TopicOptions) -> Self {
+        let settings = change(self.settings);
+        self.settings(settings)
     }
 }
 

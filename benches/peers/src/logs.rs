@@ -63,7 +63,7 @@ impl Log for Annals {
         };
         Ok(Self {
             partition: Partition::options()
-                .durability(durability)
+                .settings(TopicOptions::new().durability(durability))
                 .open(directory)?,
         })
     }

@@ -13,6 +13,7 @@ use crate::partition::PartitionOptions;
 use crate::receipt::Durability;
 use crate::replication::CATALOG;
 use crate::schedule::Maintenance;
+use crate::support::Adjust;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{AsyncRuntime, StorageError};
 use std::sync::Arc;
@@ -31,7 +32,7 @@ impl StoreBuilder<Types, Journal, StateMachine, Broker> for Builder {
         let hard_state = Arc::new(HardStateFile::open(directory.clone()).unwrap());
         let log = PartitionOptions::default()
             .maintenance(Maintenance::Manual)
-            .read_level(Durability::Written)
+            .adjust(|settings| settings.read_level(Durability::Written))
             .seed(1);
         let log = log
             .open_in(disk.root().create_directory("journal").unwrap())

@@ -328,7 +328,8 @@ impl SimDisk {
     /// The copy has no faults and no locks. This disk does not change.
     ///
     #[doc = example!(disk)]
-    /// let log = Partition::options().durability(Durability::Written).open_in(disk.root())?;
+    /// let settings = TopicOptions::new().durability(Durability::Written);
+    /// let log = Partition::options().settings(settings).open_in(disk.root())?;
     /// log.append([Record::new("42")]).wait()?;
     /// assert_eq!(Partition::options().open_in(disk.after_kill().root())?.log_end_offset(), 1);
     #[doc = example!(end)]

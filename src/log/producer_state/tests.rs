@@ -10,6 +10,7 @@ use crate::record::{
     Batch, BatchProducer, Compression, Condition, Isolation, Marker, Outcome, Record, SealedBatch,
     Timestamp, TimestampSource,
 };
+use crate::support::Adjust;
 use annals::{
     Broker, Clock, Compaction, Maintenance, Partition, PartitionOptions, Reader, Retention,
     StartAt, Table, TopicOptions,
@@ -118,7 +119,7 @@ fn options() -> (PartitionOptions, Clock, SimDisk) {
     let clock = Clock::manual(Timestamp::from_millis(0));
     let options = Partition::options()
         .clock(clock.clone())
-        .segment_bytes_max(4096)
+        .settings(TopicOptions::new().segment_bytes_max(4096))
         .maintenance(Maintenance::Manual);
     (options, clock, SimDisk::new(1))
 }
@@ -211,7 +212,7 @@ fn a_log_without_producers_has_no_file_for_them() -> Result<()> {
 #[test]
 fn opening_replays_only_the_end_of_a_long_log() -> Result<()> {
     let (options, _, disk) = options();
-    let options = options.segment_bytes_max(1 << 20);
+    let options = options.adjust(|settings| settings.segment_bytes_max(1 << 20));
     let log = options.clone().open_in(disk.root())?;
     let first = idempotent((1, 0, 0), &[("", "a")]);
     send(&log, first.clone());
@@ -230,7 +231,7 @@ fn opening_replays_only_the_end_of_a_long_log() -> Result<()> {
 #[test]
 fn producers_are_remembered_for_a_day_whatever_the_retention() -> Result<()> {
     let (options, clock, disk) = options();
-    let options = options.retention(Retention::Age(HOUR));
+    let options = options.adjust(|settings| settings.retention(Retention::Age(HOUR)));
     let log = options.clone().open_in(disk.root())?;
     let first = idempotent((1, 0, 0), &[("", "a")]);
     send(&log, first.clone());
@@ -273,7 +274,7 @@ fn a_file_that_cannot_be_written_does_not_stop_a_deletion() -> Result<()> {
 fn retention_waits_for_an_open_transaction() -> Result<()> {
     let (options, clock, disk) = options();
     let log = options
-        .retention(Retention::Age(HOUR))
+        .adjust(|settings| settings.retention(Retention::Age(HOUR)))
         .open_in(disk.root())?;
     let long = "a".repeat(3000);
     send(&log, plain(&[("", &long)]));
@@ -294,7 +295,7 @@ fn retention_waits_for_an_open_transaction() -> Result<()> {
 #[test]
 fn only_committed_records_replace_others() -> Result<()> {
     let (options, clock, disk) = options();
-    let options = options.compaction(Compaction::ByKey(HOUR));
+    let options = options.adjust(|settings| settings.compaction(Compaction::ByKey(HOUR)));
     let log = options.open_in(disk.root())?;
     log_of(&log).change_settings(log_of(&log).settings.get().compaction_lag_max(HOUR));
     let stored = || values(log.read(0).isolation(Isolation::ReadUncommitted));
@@ -317,7 +318,7 @@ fn only_committed_records_replace_others() -> Result<()> {
 fn a_compacted_log_does_not_grow_by_its_markers() -> Result<()> {
     let (options, clock, disk) = options();
     let log = options
-        .compaction(Compaction::ByKey(HOUR))
+        .adjust(|settings| settings.compaction(Compaction::ByKey(HOUR)))
         .open_in(disk.root())?;
     for number in 0..100 {
         let key = if number == 50 { "rare" } else { "often" };
@@ -339,7 +340,7 @@ fn a_compacted_log_does_not_grow_by_its_markers() -> Result<()> {
 fn compaction_keeps_the_last_batches_of_a_producer_until_it_is_forgotten() -> Result<()> {
     let (options, clock, disk) = options();
     let log = options
-        .compaction(Compaction::ByKey(HOUR))
+        .adjust(|settings| settings.compaction(Compaction::ByKey(HOUR)))
         .open_in(disk.root())?;
     for sequence in 0..7 {
         send(&log, idempotent((1, 0, sequence), &[("a", "old")]));
@@ -367,7 +368,7 @@ fn compaction_keeps_the_last_batches_of_a_producer_until_it_is_forgotten() -> Re
 fn a_value_in_a_compressed_batch_stays_deleted() -> Result<()> {
     let (options, clock, disk) = options();
     let log = options
-        .compaction(Compaction::ByKey(HOUR))
+        .adjust(|settings| settings.compaction(Compaction::ByKey(HOUR)))
         .open_in(disk.root())?;
     let gzip = include_bytes!("../../../tests/golden/batch-gzip.bin");
     send(&log, SealedBatch::from_verified(gzip).unwrap());

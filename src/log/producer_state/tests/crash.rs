@@ -324,7 +324,8 @@ fn producers_and_transactions_survive_crashes() {
                 old_files: Vec::new(),
             };
             if world.is_compacted {
-                options = options.compaction(Compaction::ByKey(TOMBSTONE_AGE));
+                options = options
+                    .adjust(|settings| settings.compaction(Compaction::ByKey(TOMBSTONE_AGE)));
             }
             for _ in 0..LIVES {
                 let log = options.clone().open_in(disk.root()).unwrap();
