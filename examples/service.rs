@@ -1,13 +1,13 @@
 //! A billing service on tokio: typed events, retries, dead letters and a graceful shutdown.
 //!
 //! `cargo run --example service` bills a few orders in memory, and ends after a second. With a
-//! directory as its argument, it bills the orders in that broker until it gets SIGTERM.
+//! directory as its argument, it bills the orders in that broker until it gets SIGTERM, or Ctrl-C on
+//! Windows.
 
 use annals::{Broker, Result, TopicOptions};
 use futures_util::TryStreamExt;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Serialize, Deserialize)]
 struct Order {
@@ -19,7 +19,10 @@ struct Order {
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> Result<()> {
     tracing_subscriber::fmt().init();
-    let mut terminate = signal(SignalKind::terminate())?;
+    #[cfg(unix)]
+    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    #[cfg(windows)]
+    let mut terminate = tokio::signal::windows::ctrl_c()?;
     let directory = std::env::args().nth(1);
     let broker = match &directory {
         Some(directory) => Broker::open(directory)?,

@@ -1,5 +1,6 @@
 //! What consumers promise: what a poll returns, where reading begins, and how waiting ends.
 
+#[cfg(unix)] // It sends signals.
 #[path = "consumer/service.rs"]
 mod service;
 #[path = "consumer/stream.rs"]
@@ -390,7 +391,11 @@ fn one_waiter_waits_for_many_partitions_and_no_wake_up_is_lost() {
 
 // SEMANTICS 40
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it reads /proc")]
 fn consumers_that_wait_cost_nothing() {
+    if crate::support::skip_if_emulated("qemu does not tell the processor time") {
+        return;
+    }
     // The processor time of other tests must not count.
     support::process::alone("consumers_that_wait_cost_nothing", wait_without_cost);
 }

@@ -1,12 +1,6 @@
-//! A broker uses only a directory of its own, and leaves it usable for its owner.
+//! A broker uses only a directory of its own.
 
 use super::*;
-use crate::support::size;
-use annals::disk::{Directory, RealDirectory};
-use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
-use std::sync::atomic::Ordering::Relaxed;
 
 #[test]
 fn other_directories_are_refused() {
@@ -94,76 +88,6 @@ fn the_directory_of_a_topic_is_no_broker() -> Result<()> {
         kind(Broker::options().open_in(disk.root().open_directory("t")?)),
         ErrorKind::InvalidInput
     );
-    Ok(())
-}
-
-/// Gives a directory to a user and a group. Returns `false` if this process may not do that.
-fn give_away(path: &Path, user: u32, group: u32) -> bool {
-    let is_root = rustix::process::geteuid().is_root()
-        && std::os::unix::fs::chown(path, Some(user), Some(group)).is_ok();
-    if !is_root {
-        println!("skipped: files that root creates: it needs root");
-    }
-    is_root
-}
-
-#[test]
-fn root_gives_away_no_directory_that_a_link_leads_to() -> Result<()> {
-    let (data, victim) = (TempDir::new(), TempDir::new());
-    if !give_away(&data, 1000, 1000) {
-        return Ok(());
-    }
-    let (directory, new, is_over) = (
-        RealDirectory::open(&data)?,
-        data.join("new"),
-        AtomicBool::new(false),
-    );
-    std::thread::scope(|scope| {
-        // The owner of the data.
-        scope.spawn(|| {
-            while !is_over.load(Relaxed) {
-                let _ =
-                    fs::remove_dir(&new).and_then(|()| std::os::unix::fs::symlink(&victim, &new));
-            }
-        });
-        for _ in 0..size(500, 5_000, 100_000) {
-            let _ = (
-                directory.create_directory("new"),
-                fs::remove_file(&new),
-                fs::remove_dir(&new),
-            );
-        }
-        is_over.store(true, Relaxed);
-    });
-    assert_eq!(fs::metadata(&victim)?.uid(), 0);
-    Ok(())
-}
-
-#[test]
-fn root_does_not_lock_out_a_service_that_writes_by_its_group() -> Result<()> {
-    let data = TempDir::new();
-    if give_away(&data, 0, 1000) {
-        fs::set_permissions(&data, std::os::unix::fs::PermissionsExt::from_mode(0o770))?;
-        RealDirectory::create(data.join("private"))?;
-        fs::create_dir(data.join("by the umask"))?;
-        assert_eq!(
-            fs::metadata(data.join("private"))?.mode(),
-            fs::metadata(data.join("by the umask"))?.mode()
-        );
-        Broker::open(&data)?
-            .create_topic("t", TopicOptions::new())?
-            .partition(0)?
-            .append([Record::new("a")])
-            .wait()?;
-        for (name, rights) in [("t", 0o070), ("t/0/tail-1", 0o060), ("~lock", 0o060)] {
-            let facts = fs::metadata(data.join(name))?;
-            assert_eq!(
-                (facts.gid(), facts.mode() & 0o070),
-                (1000, rights),
-                "{name}"
-            );
-        }
-    }
     Ok(())
 }
 

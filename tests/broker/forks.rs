@@ -1,7 +1,16 @@
 //! A forked child gets errors from the handles of its parent, and does none of its work.
 
 use super::*;
-use crate::support::process::{alone, exit_at_once, in_a_child_with};
+use crate::support::fork::{NOT_EMULATED, exit_at_once, in_a_child_with};
+use crate::support::{process, skip_if_emulated};
+
+/// Runs a test in a process of its own, because other tests must not hold locks during a fork.
+fn alone(test: &str, act: impl FnOnce()) {
+    if !skip_if_emulated(NOT_EMULATED) {
+        process::alone(test, act);
+    }
+}
+
 use crate::support::size;
 use annals::{Consumer, Receipt, StartAt};
 use std::path::Path;

@@ -3,7 +3,10 @@
 mod closing;
 mod directories;
 mod following;
+#[cfg(unix)] // Windows has no fork.
 mod forks;
+#[cfg(unix)] // Windows has no root, and new files inherit their rights there.
+mod owners;
 mod producers;
 mod receipts;
 mod space;

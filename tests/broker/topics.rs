@@ -584,6 +584,7 @@ fn a_topic_in_an_existing_directory_is_whole_or_missing_whenever_the_power_goes(
 }
 
 #[test]
+#[cfg(unix)] // On Windows, a link needs a privilege.
 fn deleting_a_linked_topic_removes_its_records_from_the_other_disk() -> Result<()> {
     let place = TempDir::new();
     let (data, elsewhere) = (place.join("data"), place.join("elsewhere"));

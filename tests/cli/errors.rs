@@ -339,6 +339,7 @@ fn events_of_the_library_are_printed() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it needs /dev/full")]
 fn standard_input_and_output_fail() {
     let (dir, data, _) = with_records();
     let directory = File::open(&*dir).unwrap();
@@ -376,7 +377,11 @@ fn standard_input_and_output_fail() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it needs strace")]
 fn the_disk_fails() {
+    if crate::support::skip_if_emulated("strace would see the calls of the emulator") {
+        return;
+    }
     if Command::new("strace").arg("-V").output().is_err() {
         return skip("the disk fails under the tool", "strace");
     }
@@ -420,7 +425,11 @@ fn the_disk_fails() {
 
 /// A signal interrupts every second call of a kind. It is made again, and nobody notices.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it needs strace")]
 fn interrupted_calls_are_no_errors() {
+    if crate::support::skip_if_emulated("strace would see the calls of the emulator") {
+        return;
+    }
     if Command::new("strace").arg("-V").output().is_err() {
         return skip("interrupted calls", "strace");
     }
@@ -478,7 +487,11 @@ fn files_that_cannot_be_dumped() {
     refused("no-file", dump(&dir.join("none.log")));
     let notes = dir.join("notes");
     fs::write(&notes, "these are notes").unwrap();
-    for path in [&notes, &*dir, Path::new("/dev/null")] {
+    for path in [
+        &notes,
+        &*dir,
+        Path::new(if cfg!(windows) { "NUL" } else { "/dev/null" }),
+    ] {
         refused("not-our-file", dump(path));
     }
 }

@@ -73,7 +73,11 @@ fn after_a_kill_everything_is_read_and_nothing_is_changed() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it needs strace")]
 fn consume_takes_no_lock_and_prints_only_what_is_on_the_disk() {
+    if crate::support::skip_if_emulated("strace would see the calls of the emulator") {
+        return;
+    }
     if Command::new("strace").arg("-V").output().is_err() {
         return skip("the system calls of consume", "strace");
     }

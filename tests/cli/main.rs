@@ -10,6 +10,7 @@ mod input;
 mod kills;
 mod listings;
 mod locks;
+#[cfg(unix)] // Windows has no root.
 mod owner;
 mod process;
 mod records;
@@ -17,4 +18,5 @@ mod serve;
 mod streams;
 #[path = "../support/mod.rs"]
 mod support;
+#[cfg(target_os = "linux")] // It needs `script` of util-linux.
 mod terminal;

@@ -39,7 +39,7 @@ impl Run {
 
 /// The tool, with arguments that are separated by spaces.
 pub(crate) fn tool(args: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_annals"));
+    let mut command = crate::support::program(env!("CARGO_BIN_EXE_annals"));
     command
         .args(args.split_whitespace())
         .env_remove("ANNALS_DIR")

@@ -1,7 +1,7 @@
 //! What the tool does only on a terminal: progress bars, aligned columns, and questions.
 
 use crate::errors::refused;
-use crate::process::{Run, feed, run, with_topic};
+use crate::process::{Run, feed, run, tool, with_topic};
 use crate::support::skip;
 use std::io::{Read, Write};
 use std::path::Path;
@@ -9,9 +9,14 @@ use std::process::{Child, Command, Stdio};
 
 /// Starts a command line of the shell on a terminal. `$annals` is the tool.
 fn on_terminal(data: &Path, command: &str) -> Option<Child> {
+    let tool = tool("");
+    let words: Vec<_> = [tool.get_program()]
+        .into_iter()
+        .chain(tool.get_args())
+        .collect();
     let child = Command::new("script")
         .args(["-qec", command, "/dev/null"])
-        .env("annals", env!("CARGO_BIN_EXE_annals"))
+        .env("annals", words.join(" ".as_ref()))
         .env("ANNALS_DIR", data)
         .env("TERM", "xterm")
         .stdin(Stdio::piped())

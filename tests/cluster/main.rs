@@ -3,6 +3,7 @@
 mod golden;
 #[path = "../support/history.rs"]
 mod history;
+#[cfg(target_os = "linux")] // It needs signals and network namespaces.
 mod processes;
 #[path = "../support/mod.rs"]
 mod support;

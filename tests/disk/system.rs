@@ -1,8 +1,9 @@
 //! What a real directory has to do with the operating system: forks, limits, users, full disks.
 #![allow(unsafe_code, reason = "Rust's standard library cannot change the user")]
 
+use crate::support::fork::{NOT_EMULATED, in_a_child};
 use crate::support::loop_disk::{LoopDisk, write_mapped};
-use crate::support::process::{alone, in_a_child, is_root};
+use crate::support::process::{alone, is_root};
 use crate::support::{TempDir, skip};
 use annals::disk::{Directory, RealDirectory, WriteMode};
 use annals::{Broker, Durability, ErrorKind, Maintenance, Partition, Record, TopicOptions};
@@ -65,6 +66,9 @@ fn no_record_is_acknowledged_in_a_topic_that_was_moved_away() {
 
 #[test]
 fn a_forked_child_has_no_lock() {
+    if crate::support::skip_if_emulated(NOT_EMULATED) {
+        return;
+    }
     alone("system::a_forked_child_has_no_lock", || {
         let place = TempDir::new();
         let directory = RealDirectory::open(&*place).unwrap();
@@ -90,6 +94,9 @@ fn a_forked_child_has_no_lock() {
 
 #[test]
 fn a_child_that_lives_longer_than_its_parent_is_named() {
+    if crate::support::skip_if_emulated(NOT_EMULATED) {
+        return;
+    }
     alone(
         "system::a_child_that_lives_longer_than_its_parent_is_named",
         || {
@@ -207,6 +214,7 @@ fn is_mapped(directory: &str) -> bool {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it reads /proc")]
 fn the_write_mode_is_kept() {
     let place = TempDir::new();
     for (name, mode) in [

@@ -6,7 +6,7 @@ use crate::TIMEOUT;
 use crate::support::{TempDir, skip};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
-use std::os::unix::fs::MetadataExt;
+
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
@@ -29,13 +29,13 @@ pub(crate) struct Browser {
 impl Browser {
     /// Returns `None`, and reports the test as skipped, if there is no Chromium.
     pub(crate) fn start() -> Option<Self> {
-        if Command::new("chromium").arg("--version").output().is_err() {
-            skip("the console in a browser", "there is no chromium");
+        if cfg!(windows) || Command::new("chromium").arg("--version").output().is_err() {
+            skip("the console in a browser", "it needs chromium and sh");
             return None;
         }
         let profile = TempDir::new();
         // Chromium has no sandbox for root, and refuses to start unless it is told so.
-        let is_root = profile.metadata().unwrap().uid() == 0;
+        let is_root = crate::support::process::is_root();
         // It reads commands from the file descriptor 3, and answers on 4.
         let mut process = Command::new("sh")
             .args([

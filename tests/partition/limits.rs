@@ -1,7 +1,8 @@
 //! A log keeps to its limits of open files and of space.
 
 use super::*;
-use crate::support::process::alone;
+#[cfg(unix)]
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 #[test]
 fn the_file_state_stays_open_only_while_files_are_plentiful() {
@@ -134,6 +135,7 @@ fn a_reader_does_not_keep_the_space_of_a_full_disk() {
 /// More partitions are in use than the process may open files. Also, the program itself takes all files that it can get.
 #[test]
 #[ignore = "the next test starts it as a process of its own"]
+#[cfg(unix)] // Windows has no limit of open files.
 fn many_partitions_in_a_small_process() {
     const PARTITIONS: u32 = 100;
     let old = getrlimit(Resource::Nofile);
@@ -190,6 +192,7 @@ fn many_partitions_in_a_small_process() {
 }
 
 #[test]
+#[cfg(unix)] // Windows has no limit of open files.
 fn more_partitions_than_files_are_no_problem() {
     let output = support::own_process("limits::many_partitions_in_a_small_process")
         .output()
@@ -320,10 +323,11 @@ fn a_disk_that_is_full_at_the_start_can_be_emptied() {
 
 /// 150 partitions are in use in a process that may open 60 files. Whoever comes last must not be the one who loses records.
 #[test]
+#[cfg(unix)] // Windows has no limit of open files.
 fn there_may_be_more_partitions_than_files() {
     const PARTITIONS: u32 = 150;
     const ROUNDS: u64 = 5;
-    alone("limits::there_may_be_more_partitions_than_files", || {
+    support::process::alone("limits::there_may_be_more_partitions_than_files", || {
         let place = TempDir::new();
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(

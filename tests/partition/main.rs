@@ -22,7 +22,7 @@ use annals::{
     Record, Result, Retention, Timestamp, TopicOptions,
 };
 use fastrand::Rng;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
 use std::fs;
 use std::ops::Range;
 use std::path::Path;

@@ -15,6 +15,7 @@ mod groups;
 mod health;
 mod journal;
 mod partition_crash;
+#[cfg(unix)] // It changes the source with the tools of Unix.
 mod planted;
 mod processes;
 mod structure;

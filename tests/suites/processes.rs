@@ -2,6 +2,7 @@
 //! cut.
 
 use crate::read;
+#[cfg(unix)]
 use crate::support::loop_disk::{Journal, LoopDisk};
 use crate::support::{TempDir, has_journal, own_process, repeat, size};
 use annals::disk::RealDirectory;
@@ -224,6 +225,7 @@ fn a_killed_process_loses_nothing() {
     assert_journal_was_used("killed processes", journals);
 }
 
+#[cfg(unix)]
 fn cut_power(kind: &str) {
     if LoopDisk::new(kind).is_none() {
         return;
@@ -263,11 +265,13 @@ fn assert_journal_was_used(what: &str, journals: AtomicU64) {
 }
 
 #[test]
+#[cfg(unix)] // It needs loop devices.
 fn a_power_cut_on_ext4_loses_nothing() {
     cut_power("ext4");
 }
 
 #[test]
+#[cfg(unix)] // It needs loop devices.
 fn a_power_cut_on_xfs_loses_nothing() {
     cut_power("xfs");
 }

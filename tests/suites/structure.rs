@@ -180,6 +180,7 @@ fn imports_within_the_cluster_point_down() {
     let place = |module: &str| CLUSTER_MODULES.iter().position(|other| *other == module);
     for (path, text) in files(&["src/cluster"]) {
         let file = path.strip_prefix("src/cluster").unwrap().to_str().unwrap();
+        let file = file.replace(std::path::MAIN_SEPARATOR, "/");
         let module = file.trim_end_matches(".rs").trim_end_matches("/mod");
         if module.starts_with("tests") {
             continue;

@@ -9,17 +9,22 @@
 #![allow(dead_code, unreachable_pub, reason = "shared by several test binaries")]
 
 pub mod events;
+#[cfg(unix)]
+pub mod fork;
 pub mod golden;
+#[cfg(unix)]
 pub mod loop_disk;
 pub mod process;
 
 use annals::{PartitionOptions, TopicOptions};
-use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime};
+
+/// The variable with the command of the emulator that runs this program, if there is one.
+const EMULATOR: &str = "ANNALS_EMULATOR";
 
 /// Picks the number for the size that `ANNALS_PROOF` has chosen.
 pub fn size(quick: u64, ci: u64, full: u64) -> u64 {
@@ -140,15 +145,33 @@ fn number(variable: &str) -> Option<u64> {
 /// Says that a check does not run because something is missing. For root with `CI=true` that is a
 /// failure: it can install everything.
 pub fn skip(what: &str, missing: &str) {
-    let is_root = std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
     let is_ci = std::env::var("CI").is_ok_and(|value| value == "true");
-    assert!(!(is_root && is_ci), "{what}: {missing}");
+    assert!(!(process::is_root() && is_ci), "{what}: {missing}");
     println!("skipped: {what}: {missing}");
+}
+
+/// Returns whether the test runs under an emulator, and then says that it is skipped, and `why`.
+pub fn skip_if_emulated(why: &str) -> bool {
+    let is_emulated = std::env::var_os(EMULATOR).is_some();
+    if is_emulated {
+        let thread = std::thread::current();
+        println!("skipped: {}: {why}", thread.name().unwrap_or_default());
+    }
+    is_emulated
+}
+
+/// The command that runs a program that was built for the same processor as this one.
+pub fn program(path: impl AsRef<Path>) -> Command {
+    let emulator = std::env::var(EMULATOR).unwrap_or_default();
+    let mut words = (emulator.split_whitespace().map(Path::new)).chain([path.as_ref()]);
+    let mut command = Command::new(words.next().expect("there is the path"));
+    command.args(words);
+    command
 }
 
 /// The command that runs one test as a process of its own: to be killed, limited, or alone.
 pub fn own_process(test: &str) -> Command {
-    let mut command = Command::new(std::env::current_exe().expect("the path of this program"));
+    let mut command = program(std::env::current_exe().expect("the path of this program"));
     command.args([test, "--exact", "--ignored", "--nocapture"]);
     command
 }
