@@ -12,8 +12,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// The source of time: the system, or a test.
 ///
-/// A clock shows two times. The time of day goes into records, and can be set. Delays and ages use a monotonic time, which never jumps.
-/// With a manual clock, both stand still until the test moves them:
+/// A clock shows two times. The time of day goes into records, and can be set. Delays and ages use
+/// a monotonic time, which never jumps. With a manual clock, both stand still until the test moves
+/// them:
 ///
 /// ```
 /// use annals::{Clock, Timestamp};
@@ -34,11 +35,11 @@ pub struct Clock {
     /// When the clock was made. A manual clock does not need it.
     start: Instant,
     /// `None`: this is the clock of the system.
-    manual: Option<Arc<Mutex<Hands>>>,
+    manual: Option<Arc<Mutex<ManualTime>>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Hands {
+struct ManualTime {
     /// The time that has passed since the clock was made.
     now: Duration,
     /// What the time of day was, or would have been, when `now` was zero.
@@ -46,8 +47,8 @@ struct Hands {
 }
 
 #[cold]
-fn shown_by(hands: &Mutex<Hands>) -> Timestamp {
-    let Hands { now, start } = *hands.lock();
+fn manual_timestamp(manual: &Mutex<ManualTime>) -> Timestamp {
+    let ManualTime { now, start } = *manual.lock();
     start + now
 }
 
@@ -75,12 +76,12 @@ impl Clock {
     /// assert_eq!(clock.timestamp().as_millis(), 2_000);
     #[doc = example!(end)]
     pub fn manual(time: Timestamp) -> Self {
-        let hands = Hands {
+        let manual = ManualTime {
             now: Duration::ZERO,
             start: time,
         };
         Self {
-            manual: Some(Arc::new(Mutex::new(hands))),
+            manual: Some(Arc::new(Mutex::new(manual))),
             ..Self::system()
         }
     }
@@ -96,7 +97,7 @@ impl Clock {
     /// # Panics
     /// If this is the clock of the system.
     pub fn advance(&self, by: Duration) {
-        self.change(|hands| hands.now = hands.now.saturating_add(by));
+        self.change(|manual| manual.now = manual.now.saturating_add(by));
     }
 
     /// Sets the time of day, as a user or a time server does.
@@ -112,10 +113,10 @@ impl Clock {
     /// # Panics
     /// If this is the clock of the system.
     pub fn set(&self, time: Timestamp) {
-        self.change(|hands| hands.start = time - hands.now);
+        self.change(|manual| manual.start = time - manual.now);
     }
 
-    fn change(&self, change: impl FnOnce(&mut Hands)) {
+    fn change(&self, change: impl FnOnce(&mut ManualTime)) {
         change(
             &mut self
                 .manual
@@ -137,7 +138,7 @@ impl Clock {
     pub fn now(&self) -> Duration {
         self.manual
             .as_ref()
-            .map_or_else(|| self.start.elapsed(), |hands| hands.lock().now)
+            .map_or_else(|| self.start.elapsed(), |manual| manual.lock().now)
     }
 
     /// The time of day.
@@ -150,7 +151,7 @@ impl Clock {
     pub fn timestamp(&self) -> Timestamp {
         self.manual
             .as_ref()
-            .map_or_else(time_of_day, |hands| shown_by(hands))
+            .map_or_else(time_of_day, |manual| manual_timestamp(manual))
     }
 
     /// Whether a program moves the clock.
@@ -164,11 +165,13 @@ pub(crate) fn millis(duration: Duration) -> i64 {
 }
 
 thread_local! {
-    /// What the system said last, and the tick up to which that is right. 0: the system has to be asked each time.
+    /// The cached time of day, and the value of the processor's counter up to which it is valid. 0:
+    /// nothing is cached.
     static LAST: Cell<(Timestamp, u64)> = const { Cell::new((Timestamp(0), 0)) };
 }
 
-/// The same as `SystemTime::now().into()`. Each record asks for it, so the system is only asked when a millisecond may be over.
+/// The same as `SystemTime::now().into()`. Each record needs it, so the result is cached until its
+/// millisecond may have ended.
 #[inline]
 fn time_of_day() -> Timestamp {
     let (last, end) = LAST.get();
@@ -176,15 +179,15 @@ fn time_of_day() -> Timestamp {
     if end != 0 && end.wrapping_sub(ticks()) < NANOS_PER_MILLI {
         last
     } else {
-        ask_system()
+        refresh_time_of_day()
     }
 }
 
 #[cold]
-fn ask_system() -> Timestamp {
+fn refresh_time_of_day() -> Timestamp {
     let ticks = HAS_STEADY_TICKS.then(ticks);
     let (now, nanos) = system_time();
-    // The slowest processors have a tick in little more than a nanosecond.
+    // Even on the slowest processors, a tick takes less than two nanoseconds.
     let ticks_left = (NANOS_PER_MILLI - nanos % NANOS_PER_MILLI) / 2;
     LAST.set((now, ticks.map_or(0, |ticks| ticks.wrapping_add(ticks_left))));
     now
@@ -209,14 +212,16 @@ fn system_time() -> (Timestamp, u64) {
     (now.into(), since.subsec_nanos().into())
 }
 
-/// Whether Linux takes the time from the processor's counter. Then the counter is steady, and the same on all processors.
+/// Whether Linux takes the time from the processor's counter. Then the counter is steady, and the
+/// same on all processors.
 static HAS_STEADY_TICKS: LazyLock<bool> = LazyLock::new(|| {
     let source = "/sys/devices/system/clocksource/clocksource0/current_clocksource";
     cfg!(target_arch = "x86_64")
         && std::fs::read(source).is_ok_and(|name| name.trim_ascii() == b"tsc")
 });
 
-/// The processor's counter. Reading it takes a third of the time of `clock_gettime`, which is a sixth of an append.
+/// The processor's counter. Reading it takes a third of the time of `clock_gettime`, which is a
+/// sixth of an append.
 #[cfg(target_arch = "x86_64")]
 #[allow(unsafe_code, reason = "an instruction that only reads")]
 #[inline]
@@ -243,7 +248,8 @@ fn ticks() -> u64 {
 /// # Ok::<(), annals::Error>(())
 /// ```
 ///
-/// Durations can be added and subtracted. A result that is too early or too late becomes the nearest possible moment.
+/// Durations can be added and subtracted. A result that is too early or too late becomes the
+/// nearest possible moment.
 ///
 /// ```
 /// # use annals::Timestamp;
@@ -440,7 +446,8 @@ fn parse_two_digits(text: &str, range: RangeInclusive<i64>) -> Option<i64> {
 
 /// Year, month and day of the day that is `days` days after 1970-01-01.
 fn date(days: i64) -> (i64, i64, i64) {
-    // Years are counted from March here, so that the leap day is the last one. The calendar repeats every 400 years.
+    // Years are counted from March here, so that the leap day is the last one. The calendar repeats
+    // every 400 years.
     let days = days + 719_468;
     let (era, day_of_era) = (days.div_euclid(146_097), days.rem_euclid(146_097));
     let year_of_era =
@@ -457,9 +464,11 @@ fn date(days: i64) -> (i64, i64, i64) {
     (era * 400 + year_of_era + is_next_year, month, day)
 }
 
-/// The time that has passed between two looks at the time of day. It is zero if the clock was obviously set in between.
+/// The time that has passed between two readings of the time of day. It is zero if the clock was
+/// obviously set in between.
 pub(crate) fn time_between(earlier: Timestamp, later: Timestamp) -> Duration {
-    /// 2026-01-01. There was no annals before, but a device without a battery shows such a time after each start.
+    /// 2026-01-01. annals is younger, but a device without a battery shows such a time after each
+    /// start.
     const PLAUSIBLE_FROM: Timestamp = Timestamp(1_767_225_600_000);
     let was_set = later < earlier || earlier < PLAUSIBLE_FROM && later >= PLAUSIBLE_FROM;
     Duration::from_millis(if was_set {

@@ -88,9 +88,9 @@ impl fmt::Display for Part {
 /// - `Unsupported`: another version of annals has written it.
 pub fn dump(path: impl AsRef<Path>, detail: Detail, show: &mut dyn FnMut(Part)) -> Result<()> {
     let given = path.as_ref().display();
-    let path = path
-        .as_ref()
-        .canonicalize()
+    // On Windows, some drives cannot tell the canonical path.
+    let absolute = |_| std::fs::metadata(&path).and(std::path::absolute(&path));
+    let path = (path.as_ref().canonicalize().or_else(absolute))
         .map_err(|error| Error::from(error).at(&given))?;
     let other = || {
         error!(

@@ -1,4 +1,5 @@
-# All checks are in `.ci/run`, so that they are the same here and on a developer's machine.
+# All checks on Linux are in `.ci/run`, so that they are the same here and on a developer's machine.
+# The other systems run the tests in their short form.
 name: CI
 
 on:
@@ -38,3 +39,17 @@ jobs:
         with:
           tool: cargo-deny
       - run: .ci/run
+
+  tests:
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [windows-latest, macos-latest, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install 1.95 --profile minimal --no-self-update
+      - run: cargo +1.95 test --locked --all-features --no-fail-fast

@@ -1,6 +1,7 @@
 //! Files and directories, behind two traits, so that tests can replace the disk.
 //!
-//! [`RealDirectory`] is a directory of the operating system. `SimDisk` (feature `sim`) is a disk in memory whose power can be cut.
+//! [`RealDirectory`] is a directory of the operating system. `SimDisk` (feature `sim`) is a disk in
+//! memory whose power can be cut.
 #![allow(
     unsafe_code,
     reason = "mapped memory and calls of Windows; each contract is stated where it is relied on"
@@ -37,12 +38,13 @@ pub const FILE_LEN_MAX: u64 = 2 << 30;
 
 /// A directory of files and other directories.
 ///
-/// Names are given without a path. Every error names the file or directory. Beside the errors that a method lists, it can fail with `Io`,
-/// with `TooManyFiles` if it has to open a file, with `ReadOnly` if access is not permitted, and on
-/// Windows with `Locked` if another program holds a file for seconds.
+/// Names are given without a path. Every error names the file or directory. Beside the errors that
+/// a method lists, it can fail with `Io`, with `TooManyFiles` if it has to open a file, with
+/// `ReadOnly` if access is not permitted, and on Windows with `Locked` if another program holds a
+/// file for seconds.
 ///
-/// A value stands for a place below the directory that was opened first. When this place is renamed or removed, the value has to be dropped:
-/// it would find whatever gets the old name later.
+/// A value stands for a path relative to the directory that was opened first. Drop it when its
+/// directory is renamed or removed: it would refer to whatever gets the old name later.
 ///
 #[doc = example!()]
 /// let directory = SimDisk::new(1).root();
@@ -94,7 +96,8 @@ pub trait Directory: fmt::Debug + Send + Sync {
     /// refuses to rename it then.
     ///
     /// # Errors
-    /// `NotFound` if `from` does not exist, `AlreadyExists` if both are directories and `to` is not empty.
+    /// `NotFound` if `from` does not exist, `AlreadyExists` if both are directories and `to` is not
+    /// empty.
     fn rename(&self, from: &str, to: &str) -> Result<()>;
 
     /// Removes a file. Open handles can still read it.
@@ -126,21 +129,24 @@ pub trait Directory: fmt::Debug + Send + Sync {
     /// Its files may be open, but it must contain no lock.
     ///
     /// # Errors
-    /// `NotFound` if there is no such directory. After other errors, a part of the content may be removed.
+    /// `NotFound` if there is no such directory. After other errors, a part of the content may be
+    /// removed.
     fn remove_directory(&self, name: &str) -> Result<()>;
 
     /// Makes the caller the only writer of this directory and everything in it.
     ///
-    /// Nothing else of this trait looks at the lock: reading beside a writer needs none.
+    /// The lock is advisory: no other method checks it, and readers need none.
     ///
     /// # Errors
-    /// `Locked` if a process, also this one, has locked the directory already. The message names the process if it is known.
+    /// `Locked` if a process, also this one, has locked the directory already. The message names
+    /// the process if it is known.
     fn lock(&self) -> Result<Lock>;
 }
 
 /// An open file.
 ///
-/// Written bytes survive the end of the process. After [`sync`](File::sync) they also survive a power cut. Every error names the file.
+/// Written bytes survive the end of the process. After [`sync`](File::sync) they also survive a
+/// power cut. Every error names the file.
 ///
 #[doc = example!()]
 /// let file = SimDisk::new(1).root().create("greeting")?;
@@ -172,17 +178,19 @@ pub trait File: fmt::Debug + Send + Sync {
     /// Writes all bytes at the position `at`. The file grows if necessary.
     ///
     /// # Errors
-    /// `NoSpace` if the disk is full, `ReadOnly` if the file was opened for reading, `Io` if the disk fails. After an error, a part of the
-    /// bytes may be written.
+    /// `NoSpace` if the disk is full, `ReadOnly` if the file was opened for reading, `Io` if the
+    /// disk fails. After an error, a part of the bytes may be written.
     fn write_at(&self, bytes: &[u8], at: u64) -> Result<()>;
 
     /// Extends the file with zeros to `len` bytes, unless it is longer already.
     ///
-    /// Their space on the disk is taken and their pages are in memory, so the next writes there are fast, and a full disk does not stop
-    /// them. The larger the step, the faster are the writes, and the slower is a [`sync`](File::sync) after few of them. After an error,
-    /// the file has its old length.
+    /// Their space on the disk is taken and their pages are in memory, so the next writes there are
+    /// fast, and a full disk does not stop them. Larger steps make writes faster, but slow down a
+    /// [`sync`](File::sync) that follows only a few writes. After an error, the file has its old
+    /// length.
     ///
-    /// One thread at a time calls this or [`truncate`](File::truncate). Others may write below the old length meanwhile.
+    /// One thread at a time calls this or [`truncate`](File::truncate). Others may write below the
+    /// old length meanwhile.
     ///
     /// # Errors
     /// As for [`write_at`](File::write_at).
@@ -203,7 +211,8 @@ pub trait File: fmt::Debug + Send + Sync {
 
     /// Brings all written bytes and the length of the file to the disk.
     ///
-    /// After an error, the content of the disk is unknown, and the next `sync` can succeed although bytes are lost.
+    /// After an error, the content of the disk is unknown, and the next `sync` can succeed although
+    /// bytes are lost.
     ///
     /// # Errors
     /// `Io` or `NoSpace` if the disk fails or is full, `NotFound` if the file was deleted.
@@ -228,10 +237,12 @@ pub trait File: fmt::Debug + Send + Sync {
 
 /// The right to write to a directory, from [`Directory::lock`].
 ///
-/// Clones are the same lock. The directory is free when the last one is dropped or [`release`](Lock::release) is called.
+/// Clones are the same lock. The directory is free when the last one is dropped or
+/// [`release`](Lock::release) is called.
 ///
-/// Only the process that took the lock holds it. A program that forks has to fork first and open its logs afterwards. In a forked child,
-/// [`check`](Lock::check) fails, and dropping the lock does not release that of the parent.
+/// Only the process that took the lock holds it. A program that forks has to fork first and open
+/// its logs afterwards. In a forked child, [`check`](Lock::check) fails, and dropping the lock does
+/// not release that of the parent.
 ///
 #[doc = example!()]
 /// let directory = SimDisk::new(1).root();
@@ -245,13 +256,15 @@ pub struct Lock {
     inner: Arc<LockInner>,
 }
 
-/// All locks of this process, and in a forked child also those of its parent: the stacks of threads that are gone may keep them.
+/// All locks of this process. A forked child finds the locks of its parent here, also those that
+/// belong to threads which the child does not have.
 static LOCKS: Mutex<Vec<Weak<LockInner>>> = Mutex::new(Vec::new());
 
 struct LockInner {
     /// The process that has taken the lock.
     locked_by: u32,
-    /// Begins with 1, and with 0 in a forked child. `None`: this system cannot do that, so the process is compared each time.
+    /// A page whose first byte is 1, and 0 in a forked child. `None`: the system cannot wipe a page
+    /// at a fork, so each check compares the process id.
     page: Option<MmapMut>,
     is_released: AtomicBool,
     place: String,
@@ -264,7 +277,8 @@ impl Lock {
     ///
     /// Implementations of [`Directory`] call this.
     ///
-    /// `release` is called once to release the lock. In a forked child it is dropped without a call.
+    /// `release` is called once to release the lock. In a forked child it is dropped without a
+    /// call.
     ///
     #[doc = example!()]
     /// let (sender, released) = std::sync::mpsc::channel();
@@ -286,7 +300,7 @@ impl Lock {
                 release,
             }),
         };
-        // In a forked child, a thread that is gone may hold it for ever.
+        // In a forked child, the mutex may be held for ever by a thread that only the parent has.
         if let Some(mut locks) = LOCKS.try_lock_for(Duration::from_secs(1)) {
             locks.retain(|lock| lock.strong_count() > 0);
             locks.push(Arc::downgrade(&lock.inner));
@@ -294,7 +308,8 @@ impl Lock {
         lock
     }
 
-    /// In a forked child, drops what it got of the locks of its parent. If the parent has ended, its directories are free then.
+    /// Closes the lock files that a forked child has inherited. Once the parent has ended, its
+    /// directories can then be locked again.
     pub(crate) fn forget_inherited() {
         // A thread of the parent may have held it at the moment of the fork.
         let locks = LOCKS.try_lock().map_or(Vec::new(), |locks| {
@@ -321,7 +336,8 @@ impl Lock {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `Closed` after [`release`](Lock::release), and in a child that was forked after the lock was taken.
+    /// `Closed` after [`release`](Lock::release), and in a child that was forked after the lock was
+    /// taken.
     #[inline]
     pub fn check(&self) -> Result<()> {
         if self.inner.is_held() {
@@ -392,7 +408,8 @@ impl Drop for LockInner {
 
 debug!(Lock, |lock| place: lock.inner.place, is_held: lock.inner.is_held());
 
-/// A page that begins with 1, and that the system fills with zeros in a forked child. `None`: it cannot do that.
+/// A page that begins with 1, and that the system fills with zeros in a forked child. `None`: it
+/// cannot do that.
 #[cfg(target_os = "linux")]
 fn wiped_page() -> Option<MmapMut> {
     use rustix::mm::{Advice, madvise};

@@ -3,11 +3,11 @@
 //! A log replaces and removes files that readers have open. POSIX allows that. Windows may not, but
 //! it always allows to rename such a file, and the rest is built on that:
 //!
-//! | Windows | what is done here |
-//! |---|---|
-//! | A deleted file keeps its name, and its directory, until its last handle is closed | The file is first moved to the top directory, as `~deleted-…` |
-//! | No file can be renamed over an open file | The open file is renamed to `NAME~replaced`, and removed when the new one has its name |
-//! | A virus scanner holds a file for a moment | The operation is retried |
+//! - On Windows, a deleted file keeps its name and its directory until its last handle is closed.
+//!   So the file is first moved to the top directory, with a name that begins with `~deleted-`.
+//! - No file can be renamed over an open file. So the open file is renamed to `NAME~replaced`, and
+//!   removed when the new one has its name.
+//! - A virus scanner may hold a file for a moment. So refused operations are retried.
 //!
 //! A replacement stays atomic by one rule: **while `NAME` is missing, `NAME~replaced` is that
 //! file.** So readers and the next process see the old file or the new one at any moment. All
@@ -150,7 +150,8 @@ impl<N: Native> Portable<N> {
         }
         let is_in_place = self.native.kind_of(name)?.is_some();
         if is_in_place {
-            // A power cut must not keep the removal of the old file without the name of the new one.
+            // A power cut must not keep the removal of the old file without the name of the new
+            // one.
             self.sync()?;
         }
         self.is_settled.store(false, Relaxed);
@@ -294,7 +295,8 @@ impl<N: Native> Directory for Portable<N> {
     fn lock(&self) -> Result<Lock> {
         let lock = self.retry(|| self.native.lock())?;
         if self.native.windows().is_some() {
-            // A crash may have left removed files. If one of them stays, the next writer tries again.
+            // A crash may have left removed files. If one of them stays, the next writer tries
+            // again.
             let names = self.native.names().unwrap_or_default();
             for name in names.iter().filter(|name| name.starts_with(DELETED_PREFIX)) {
                 let _ = self.native.remove(name);

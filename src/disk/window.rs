@@ -1,8 +1,9 @@
 //! Writing to a file by copying into mapped memory, and preparing the space for that.
 //!
-//! The system needs half as long for new pages as the appends need to fill them. So for a file that grows fast, another thread extends the
-//! file. If the file is rarely synced, that thread also maps the next pages and unmaps those that were written. The appends then make hardly
-//! any system call, and meet few page faults.
+//! The system needs half as long for new pages as the appends need to fill them. So for a file that
+//! grows fast, another thread extends the file. If the file is rarely synced, that thread also maps
+//! the next pages and unmaps those that were written. The appends then make hardly any system call,
+//! and meet few page faults.
 
 use crate::Result;
 use crate::disk::File;
@@ -14,13 +15,15 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// The size of the largest pages for files on x86-64, and a multiple of the size of ordinary pages
-/// on all processors. A file that grows fast is extended by so many bytes at once.
+/// on all processors. A file that grows fast is extended in steps of this size.
 ///
-/// The system maps such a page as a whole only if a map begins and ends at multiples of this. Otherwise, each 4 KiB of it take a page fault,
-/// and each fault goes through all of the large page.
+/// The system maps such a page as a whole only if a map begins and ends at multiples of this.
+/// Otherwise, each 4 KiB of it take a page fault, and each fault goes through all of the large
+/// page.
 pub(crate) const LARGE_PAGE: u32 = 2 << 20;
 
-/// So many writes after a sync are left to system calls. A mapped page takes a page fault then, and the next sync takes longer for it.
+/// The number of writes after a sync that use system calls. A write to a mapped page that was just
+/// synced causes a page fault, and slows the next sync.
 const SYSTEM_CALLS: u32 = 100;
 
 /// The address space that a file takes while it grows fast. With addresses of 32 bits, a few dozen
@@ -29,15 +32,16 @@ const FAST_MAP_LEN: u32 = if usize::BITS < 64 { 2 } else { 32 } * LARGE_PAGE;
 
 /// The part of a file that is mapped into memory: the reserved bytes that the next appends go to.
 ///
-/// They have space on the disk: if the disk were full, the system would end the process at a write to a page without space. Pages that
-/// were written are unmapped when the window moves, or by [`Map::advance`]. So a sync, which has to interrupt the other processors for each
-/// mapped page, finds few of them.
+/// They have space on the disk: if the disk were full, the system would end the process at a write
+/// to a page without space. Pages that were written are unmapped when the window moves, or by
+/// [`Map::advance`]. So a sync, which has to interrupt the other processors for each mapped page,
+/// finds few of them.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     map: Option<Arc<Map>>,
-    /// So many bytes from the start of the map on are reserved.
+    /// How many bytes are reserved, counted from the start of the map.
     len: u32,
-    /// So many writes were left to system calls since the last sync.
+    /// How many writes have used system calls since the last sync.
     system_calls: u32,
 }
 
@@ -49,7 +53,8 @@ struct Map {
 }
 
 impl Window {
-    /// Maps `reserved` bytes of a file. Without address space for them, or if the file must not be mapped, nothing is copied.
+    /// Maps `reserved` bytes of a file. Without address space for them, or if the file must not be
+    /// mapped, nothing is copied.
     ///
     /// The file must not become shorter as long as it is used through this window.
     pub(crate) fn map(&mut self, file: &dyn File, reserved: Range<u32>) {
@@ -69,7 +74,8 @@ impl Window {
             .is_some_and(|map| map.range.start <= range.start && range.end <= map.range.end)
     }
 
-    /// Copies `head` and then `bytes` to position `at` of the file. Returns `false` if this has to be done by a system call.
+    /// Copies `head` and then `bytes` to position `at` of the file. Returns `false` if this has to
+    /// be done by a system call.
     #[inline]
     pub(crate) fn write<const N: usize>(&mut self, head: [u8; N], bytes: &[u8], at: u32) -> bool {
         let Some(map) = &self.map else { return false };
@@ -82,8 +88,9 @@ impl Window {
             self.system_calls += 1;
             return false;
         }
-        // SAFETY: the range lies inside the map, because the reserved bytes do. `bytes` is no part of it, because nothing makes a reference to
-        // mapped memory. Only one thread has the window, and no other one writes to the map.
+        // SAFETY: the range lies inside the map, because the reserved bytes do. `bytes` is no part
+        // of it, because nothing makes a reference to mapped memory. Only one thread has the
+        // window, and no other one writes to the map.
         unsafe {
             let to = map.memory.as_mut_ptr().add(from as usize);
             to.cast::<[u8; N]>().write(head);
@@ -93,7 +100,8 @@ impl Window {
         true
     }
 
-    /// If the file will be synced soon, the next writes are left to system calls. If not, all are copied.
+    /// If the file will be synced soon, the next writes are left to system calls. If not, all are
+    /// copied.
     pub(crate) fn expect_sync(&mut self, is_soon: bool) {
         self.system_calls = if is_soon { 0 } else { SYSTEM_CALLS };
     }
@@ -110,16 +118,19 @@ impl Map {
         Some(Arc::new(Self { memory, range }))
     }
 
-    /// Unmaps the large pages before `position`, and maps those that follow on it. The file has space up to `reserved`.
+    /// Unmaps the large pages before `position`, and maps those that follow on it. The file has
+    /// space up to `reserved`.
     ///
-    /// This only saves time, so errors do not matter. Without it, the first write to a page maps the page.
+    /// This only saves time, so errors do not matter. Without it, the first write to a page maps
+    /// the page.
     #[cfg(target_os = "linux")]
     fn advance(&self, position: u32, reserved: u32) {
         let place = |position: u32| {
             (position.clamp(self.range.start, self.range.end) - self.range.start) as usize
         };
         let page = position / LARGE_PAGE * LARGE_PAGE;
-        // Two pages, because `position` may still lie just before the page that the appends are about to fill.
+        // Two pages, because `position` may still lie just before the page that the appends are
+        // about to fill.
         let (next, end) = (
             place(page + LARGE_PAGE),
             place((page + 3 * LARGE_PAGE).min(reserved)),
@@ -129,7 +140,8 @@ impl Map {
                 .memory
                 .advise_range(memmap2::Advice::PopulateWrite, next, end - next);
         }
-        // SAFETY: the range lies inside the map. The map is shared, so the bytes stay in the file, and nothing has a reference to them.
+        // SAFETY: the range lies inside the map. The map is shared, so the bytes stay in the file,
+        // and nothing has a reference to them.
         let _ = unsafe {
             self.memory
                 .unchecked_advise_range(memmap2::UncheckedAdvice::DontNeed, 0, place(page))
@@ -153,10 +165,12 @@ pub(crate) struct Reservation {
 }
 
 impl Reservation {
-    /// Extends the file to `len`. It waits for another thread only if that one has not come so far.
+    /// Extends the file to `len`. Waits for the background thread only if that has not reached
+    /// `len` yet.
     pub(crate) fn extend(&self, file: &dyn File, len: u32) -> Result<()> {
         while len > self.len.load(Ordering::Acquire) {
-            // The other thread keeps the lock for its next step. Handing it over and back would put both threads to sleep each time.
+            // The other thread keeps the lock for its next step. Handing it over and back would put
+            // both threads to sleep each time.
             if let Some(_extending) = self.extending.try_lock_for(Duration::from_micros(100)) {
                 return self.extend_locked(file, len);
             }
@@ -175,7 +189,8 @@ impl Reservation {
         self.wanted_len.store(len, Ordering::Relaxed);
     }
 
-    /// Lets the next call of [`Reservation::prepare`] also map the pages for `window`, which will have to cover the `wanted` bytes.
+    /// Lets the next call of [`Reservation::prepare`] also map the pages for `window`, which will
+    /// have to cover the `wanted` bytes.
     pub(crate) fn want_mapped(&self, file: &dyn File, window: &mut Window, wanted: Range<u32>) {
         if let Some(old) = window.map.as_ref().filter(|_| !window.covers(&wanted))
             && let Some(new) = Map::new(
@@ -193,7 +208,7 @@ impl Reservation {
     pub(crate) fn prepare(&self, file: &dyn File, position: u32) {
         let map = std::mem::take(&mut *self.map.lock()).upgrade();
         map.inspect(|map| map.advance(position, self.len.load(Ordering::Relaxed)));
-        // What is wanted later comes with another call. Until then, this thread can do other work.
+        // A later request schedules another call, so this thread is free for other work in between.
         let last = self.wanted_len.load(Ordering::Relaxed);
         let _extending = self.extending.lock();
         loop {
@@ -208,7 +223,8 @@ impl Reservation {
         }
     }
 
-    /// Takes back [`Reservation::want`], and waits if another thread extends the file. After that, the file can be cut.
+    /// Cancels [`Reservation::want`], and waits if another thread extends the file. After that, the
+    /// file can be cut.
     pub(crate) fn cancel(&self) {
         self.wanted_len.store(0, Ordering::Relaxed);
         let _extending = self.extending.lock();

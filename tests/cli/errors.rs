@@ -242,7 +242,9 @@ fn a_copy_needs_a_new_place() {
     }
     assert!(!data.join("copy").exists());
     fs::write(dir.join("file"), "").unwrap();
-    for to in ["file", "file/copy", "none/../copy"] {
+    // Windows removes `none/..` from a path without looking at the disk.
+    let through_nothing = cfg!(unix).then_some("none/../copy");
+    for to in ["file", "file/copy"].into_iter().chain(through_nothing) {
         refused(
             "bad-place",
             run(

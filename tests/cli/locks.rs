@@ -123,12 +123,12 @@ fn a_group_is_piped_into_produce_on_the_same_directory() {
     let (_dir, data, input) = with_backlog();
     run(&data, "topic create retry").ok();
     let pipe = |args: &str, topic: &str| {
-        let mut consume = piped(
-            &data,
-            &format!("consume orders --group g --format json {args}"),
-        );
+        // Not the pipe of a `Child`: on Windows, a thread of this process would read and relay it.
+        let (reader, writer) = io::pipe().unwrap();
+        let consume = on(&data, &format!("consume orders --group g --format json {args}"))
+            .stdout(writer).stderr(Stdio::piped()).spawn().unwrap();
         let produced = on(&data, &format!("produce {topic} --format json"))
-            .stdin(Stdio::from(consume.stdout.take().unwrap()))
+            .stdin(reader)
             .output();
         Run::from(consume.wait_with_output().unwrap()).ok();
         Run::from(produced.unwrap())

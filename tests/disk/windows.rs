@@ -1,4 +1,5 @@
-//! Open files are replaced and removed as a whole under the rules of Windows, whenever a crash comes.
+//! Open files are replaced and removed as a whole under the rules of Windows, whenever a crash
+//! comes.
 
 use crate::support::{TempDir, repeat, size};
 use annals::disk::{Directory, File, Operation, RealDirectory, SimDisk};

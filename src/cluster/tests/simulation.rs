@@ -54,6 +54,15 @@ use std::time::Duration;
 
 const PARTITIONS: u32 = 2;
 
+/// An empty disk for a broker. Every second one has the rules of Windows.
+fn new_disk(starts: u64) -> SimDisk {
+    if starts.is_multiple_of(2) {
+        SimDisk::new(starts)
+    } else {
+        SimDisk::windows(starts)
+    }
+}
+
 fn below(end: u64) -> u64 {
     Runtime::below(end)
 }
@@ -496,7 +505,7 @@ impl World {
             summary: Summary::default(),
         };
         for number in 1..=count {
-            world.start(number, SimDisk::new(world.starts)).await;
+            world.start(number, new_disk(world.starts)).await;
         }
         world
     }
@@ -728,7 +737,7 @@ impl World {
                     let _ = Types::timeout(Duration::from_secs(10), other.controller.remove(first))
                         .await;
                 }
-                let new = SimDisk::new(self.starts);
+                let new = new_disk(self.starts);
                 self.net.0.lock().copies.remove(&first.to_string());
                 self.restart(&[first], |_| new.clone()).await;
                 if below(2) == 0 {
@@ -1102,7 +1111,7 @@ impl World {
     /// back for balance.
     async fn add_broker(&mut self) -> (u32, u32) {
         self.count = 4;
-        self.start(4, SimDisk::new(self.starts)).await;
+        self.start(4, new_disk(self.starts)).await;
         sleep(2000).await;
         self.node(1).controller.move_replica(1, 1, 3).await.unwrap();
         sleep(10_000).await;

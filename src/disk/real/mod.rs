@@ -28,16 +28,19 @@ use system::SystemDirectory;
 #[doc = example!(end)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WriteMode {
-    /// [`Mapped`](Self::Mapped) where that is safe, and otherwise [`SystemCalls`](Self::SystemCalls).
+    /// [`Mapped`](Self::Mapped) where that is safe, and otherwise
+    /// [`SystemCalls`](Self::SystemCalls).
     ///
     /// It is safe with ext4, XFS and tmpfs on 64-bit Linux.
     #[default]
     Automatic,
     /// Records are copied into mapped pages. This is several times faster for small appends.
     ///
-    /// The system ends the process if such a page has no space on the disk, or if another program cuts the file.
+    /// The system ends the process if such a page has no space on the disk, or if another program
+    /// cuts the file.
     ///
-    /// Windows cannot cut a mapped file, so there this is the same as [`SystemCalls`](Self::SystemCalls).
+    /// Windows cannot cut a mapped file, so there this is the same as
+    /// [`SystemCalls`](Self::SystemCalls).
     Mapped,
     /// Records are written by system calls.
     SystemCalls,
@@ -45,12 +48,14 @@ pub enum WriteMode {
 
 /// A directory of the operating system.
 ///
-/// It is opened once. Everything in it is found through this handle, so it may be moved while it is in use, and no record goes to another
-/// directory that gets its old name. The directories in it have to stay where they are: if one is moved, its open files cannot be synced.
-/// On Windows, everything is found by its path, and the system does not let a directory move while
-/// a writer uses it.
+/// It is opened once. Everything in it is found through this handle, so it may be moved while it is
+/// in use, and no record goes to another directory that gets its old name. The directories in it
+/// have to stay where they are: if one is moved, its open files cannot be synced. On Windows,
+/// everything is found by its path, and the system does not let a directory move while a writer
+/// uses it.
 ///
-/// If root runs the program, new files belong to the owner of the directory, who has to open them later.
+/// If root runs the program, new files belong to the owner of the directory, who has to open them
+/// later.
 ///
 /// ```
 /// use annals::disk::{Directory, RealDirectory};
@@ -92,8 +97,8 @@ impl RealDirectory {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `ReadOnly` if this user may not write there, `NoSpace` if the disk is full, `NotFound` if a part of the path is a file, `Io` if the
-    /// disk fails.
+    /// `ReadOnly` if this user may not write there, `NoSpace` if the disk is full, `NotFound` if a
+    /// part of the path is a file, `Io` if the disk fails.
     pub fn create(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
         match (Self::open(path), path.parent(), path.file_name()) {
@@ -216,8 +221,8 @@ struct RealFile {
     file: fs::File,
     path: PathBuf,
     place: system::Place,
-    /// The length up to which the process may write. The system ends a process that tries to write more. `None`: not at all, because the
-    /// file was opened for reading.
+    /// The length up to which the process may write. The system ends a process that tries to write
+    /// more. `None`: the file was opened for reading.
     len_max: Option<u64>,
 }
 
@@ -255,8 +260,8 @@ impl RealFile {
 
     /// Writes zeros. The larger a write is, the larger are the pages that the system takes for it.
     ///
-    /// With `fallocate` before, this would take a quarter less time. But that call reads the file system's map of free blocks, and so it
-    /// waits for the disk while a sync runs.
+    /// With `fallocate` before, this would take a quarter less time. But that call reads the file
+    /// system's map of free blocks, and so it waits for the disk while a sync runs.
     fn write_zeros(&self, from: u64, to: u64) -> io::Result<()> {
         static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; LARGE_PAGE as usize]);
         let write = |at: u64| {

@@ -16,9 +16,10 @@ use std::sync::Arc;
 
 #[derive(Clone, Debug)]
 pub(super) struct SystemDirectory {
-    /// The directory that was opened first. All others are found from here, because a process may have few files open.
+    /// The directory that was opened first. All others are found from here, because a process may
+    /// have few files open.
     top: Arc<OwnedFd>,
-    /// The way from there to this directory.
+    /// The path of this directory, relative to `top`.
     relative: PathBuf,
     /// For messages.
     path: PathBuf,
@@ -51,13 +52,15 @@ impl SystemDirectory {
     }
 
     fn open_file(&self, name: &str, flags: OFlags) -> io::Result<fs::File> {
-        // Whoever owns the directory could lead root to another file by a link, or let it wait for a pipe.
+        // The owner of the directory could use a link to make root open another file, or a FIFO to
+        // block it.
         let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         // The umask takes away what the user does not want to permit.
         let mode = Mode::from_raw_mode(0o666);
         let open =
             |flags| retry(|| rustix::fs::openat(&self.top, self.relative.join(name), flags, mode));
-        // A file server may have lent the file to a client. A call that may block waits until it has it back.
+        // A file server may hold a lease on the file. A blocking open waits until the lease is
+        // released.
         let file = open(flags).or_else(|error| {
             if error == Errno::AGAIN {
                 open(flags - OFlags::NONBLOCK)
@@ -92,7 +95,8 @@ impl SystemDirectory {
         }))
     }
 
-    /// The number of the directory that has this place now. On some file systems it stays the same only while a file in it is open.
+    /// The inode number of the directory that has this path now. On some file systems it stays the
+    /// same only while a file in it is open.
     fn inode(&self) -> rustix::io::Result<u64> {
         retry(|| rustix::fs::statat(&self.top, &self.relative, AtFlags::empty()))
             .map(|facts| facts.st_ino)
@@ -111,13 +115,15 @@ impl SystemDirectory {
         let created = match rustix::fs::mkdirat(&self.top, &relative, Mode::from_raw_mode(0o777)) {
             Err(Errno::EXIST) => Ok(()),
             Err(error) => Err(error.into()),
-            // Otherwise the next call would find it there, and leave it to root.
+            // After a failure it is removed. The next call would find it, and root would stay its
+            // owner.
             Ok(()) => give().inspect_err(|_| self.remove_if_empty(name)),
         };
         created.map_err(|error| failed(&self.path.join(name), error))
     }
 
-    /// Gives `name` to the owner of this directory if root has created it. `is_in_data`: this is no parent of the data directory.
+    /// Gives `name` to the owner of this directory if root has created it. `is_in_data` is false
+    /// for the data directory and its parents.
     fn give_to_owner(
         &self,
         name: &Path,
@@ -130,7 +136,8 @@ impl SystemDirectory {
         }
         let owner = self.facts_beside(name, created, ".")?;
         if is_in_data && owner.st_uid == 0 && owner.st_gid != 0 && owner.st_mode & 0o020 != 0 {
-            // The service writes here as a member of the group, so the group gets the rights of root.
+            // The service writes here as a member of the group, so the group gets the rights of
+            // root.
             rustix::fs::fchmod(
                 created,
                 Mode::from_raw_mode(present.st_mode | (present.st_mode & 0o700) >> 3),
@@ -139,10 +146,11 @@ impl SystemDirectory {
         give_to(&owner, created)
     }
 
-    /// The owner and the mode of `other`, which `file` is about to get. That file was opened as `name`.
+    /// The owner and the mode of `other`, which `file` is about to get. That file was opened as
+    /// `name`.
     ///
-    /// Whoever owns the directory could swap a part of the path for a link, and so get a file that is elsewhere. So root makes sure that both
-    /// names are in one directory.
+    /// The owner of the directory could replace a part of the path by a link, and so become the
+    /// owner of a file elsewhere. So root makes sure that both names are in one directory.
     fn facts_beside(&self, name: &Path, file: BorrowedFd<'_>, other: &str) -> io::Result<Stat> {
         let facts = rustix::fs::statat(
             &self.top,
@@ -221,7 +229,7 @@ pub(super) fn failed(path: &Path, error: impl Into<io::Error>) -> Error {
     let error = error.into();
     let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
     let mut error = Error::from(error);
-    // The innermost place that can be seen is the one that permits nothing.
+    // Access was denied by the innermost part of the path that this process can see.
     if is_denied
         && let Some((place, metadata)) = path
             .ancestors()
@@ -260,7 +268,8 @@ fn user(id: u32) -> String {
     )
 }
 
-/// The names in a directory. A file that is renamed between two system calls can be missed, so one call reads up to 20,000 names.
+/// The names in a directory. A file that is renamed between two system calls can be missed, so one
+/// call reads up to 20,000 names.
 #[cfg(target_os = "linux")]
 fn list(directory: OwnedFd) -> rustix::io::Result<Vec<String>> {
     let (mut buffer, mut names) = (Vec::with_capacity(1 << 20), Vec::new());
@@ -323,7 +332,8 @@ impl Native for SystemDirectory {
                 self.open_file(name, OFlags::RDWR | OFlags::TRUNC)
             }
             file => file.and_then(|file| {
-                // Otherwise the next call would find it there, and leave it to root.
+                // After a failure it is removed. The next call would find it, and root would stay
+                // its owner.
                 self.give_to_owner(name.as_ref(), file.as_fd(), true)
                     .inspect_err(|_| drop(self.remove(name)))
                     .map(|()| file)
@@ -375,7 +385,8 @@ impl Native for SystemDirectory {
             self.path.join(name),
         );
         self.named(name, open_directory(&top, &relative))?;
-        // Some file systems ignore case. There, `Orders` must not become a second writer of the topic `orders`.
+        // Some file systems ignore case. There, `Orders` must not become a second writer of the
+        // topic `orders`.
         let lower = name.to_ascii_lowercase();
         let other_case = if lower == name {
             name.to_ascii_uppercase()
@@ -414,7 +425,8 @@ impl Native for SystemDirectory {
                 Err(Errno::WOULDBLOCK) => Err(self.locked()),
                 result => Ok(result),
             };
-        // The lock of the directory itself holds even if somebody deletes the lock file. Network file systems refuse it.
+        // The lock of the directory itself holds even if somebody deletes the lock file. Network
+        // file systems refuse it.
         let directory =
             open_directory(&self.top, &self.relative).map_err(|error| failed(&self.path, error))?;
         let has_lock = lock(directory.as_fd())?.is_ok();
@@ -422,7 +434,8 @@ impl Native for SystemDirectory {
             LOCK_NAME,
             self.open_file(LOCK_NAME, OFlags::RDWR | OFlags::CREATE),
         ) {
-            // On a full disk there may be no space for a new file, and records can be read and deleted all the same.
+            // On a full disk there may be no space for a new file, and records can be read and
+            // deleted all the same.
             Err(error) if has_lock && error.kind() == ErrorKind::NoSpace => None,
             file => Some(file?),
         };
@@ -434,7 +447,8 @@ impl Native for SystemDirectory {
             )?;
             let _ = file.write_all_at(super::lock_holder().as_bytes(), 0);
         }
-        // Closing the files is not enough: a process that was just started has them open for a moment.
+        // Closing the files is not enough: a child process has them open between its fork and its
+        // exec.
         Ok(Lock::new(self.path.display(), move || {
             let _ = flock(&directory, FlockOperation::Unlock);
             let _ = file.map(|file| flock(&file, FlockOperation::Unlock));
@@ -494,8 +508,8 @@ impl Place {
         expect(unused_variables, reason = "only Linux is asked for its file system")
     )]
     pub(super) fn can_be_mapped(&self, file: &fs::File) -> bool {
-        // Copy-on-write file systems need new space when a page is changed, and may have none. Network file systems can lose their server. Both
-        // would end the process.
+        // Copy-on-write file systems need new space when a page is changed, and may have none.
+        // Network file systems can lose their server. Both would end the process.
         match self.directory.write_mode {
             WriteMode::Mapped => true,
             WriteMode::SystemCalls => false,
@@ -515,7 +529,8 @@ impl Place {
 
 /// How many names the file has. 0: it was deleted.
 fn name_count(file: &fs::File) -> io::Result<u64> {
-    // Since Linux 6.13, the next write after a look at the times of a file changes them, and the next sync has to store them.
+    // Since Linux 6.13, reading the timestamps of a file makes the next write update them, and the
+    // next sync has to store them.
     #[cfg(target_os = "linux")]
     if let Ok(facts) =
         rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, rustix::fs::StatxFlags::NLINK)

@@ -34,8 +34,8 @@ const LOCKED_BYTE: u32 = 1 << 30;
 pub(super) struct SystemDirectory {
     /// The directory that was opened first.
     top: Arc<Path>,
-    /// A path that does not depend on the working directory. It begins with `\\?\` if possible: then
-    /// it may be long, and Windows gives no special meaning to names such as `con` or `a.`.
+    /// A path that does not depend on the working directory. It begins with `\\?\` if possible:
+    /// then it may be long, and Windows gives no special meaning to names such as `con` or `a.`.
     absolute: PathBuf,
     /// For messages.
     path: PathBuf,

@@ -15,20 +15,25 @@ use windows::{Access, Rules};
 
 /// A disk writes sectors. Each one is written whole, but for a power cut at the wrong moment.
 const SECTOR: usize = 512;
-/// A file system gives space to files in blocks. If the length that added a block is lost, so are the bytes in it.
+/// A file system gives space to files in blocks. If the length that added a block is lost, so are
+/// the bytes in it.
 const BLOCK: usize = 1024;
 /// What a file, a directory or a part of a longer file takes of the budget.
 const SPACE_STEP: u64 = 4096;
 
 /// A disk in memory that simulates power cuts, full disks and failing operations.
 ///
-/// Clones are the same disk. Everything that happens by chance follows from the seed, so a test that fails can be repeated.
+/// Clones are the same disk. Everything that happens by chance follows from the seed, so a test
+/// that fails can be repeated.
 ///
 /// After a power cut, a real disk does not simply have what was synced. Neither has this one:
 ///
-/// - A sector (512 bytes) that was written and not synced has its new bytes, its old ones, or in rare cases a part of both.
-/// - Changes of a file's length are kept up to some moment. The last one that is kept may be done in part.
-/// - Of the changes of names in a directory, either those up to some moment are kept, or any selection.
+/// - A sector (512 bytes) that was written and not synced has its new bytes, its old ones, or in
+///   rare cases a part of both.
+/// - Changes of a file's length are kept up to some moment. The last one that is kept may be done
+///   in part.
+/// - Of the changes of names in a directory, either those up to some moment are kept, or any
+///   selection.
 ///
 /// ```
 /// use annals::disk::SimDisk;
@@ -113,8 +118,9 @@ impl Operation {
 
 /// An operation that fails, for [`SimDisk::inject`].
 ///
-/// A write that fails may have written a part of its bytes. When the sync of a file fails, some sectors are lost for ever: no later sync
-/// writes them, and it depends on chance whether reads return their new bytes or the old ones. Linux behaves in the same way.
+/// A write that fails may have written a part of its bytes. When the sync of a file fails, some
+/// sectors are lost for ever: no later sync writes them, and it depends on chance whether reads
+/// return their new bytes or the old ones. Linux behaves in the same way.
 ///
 /// ```
 /// use annals::disk::{Fault, Operation, SimDisk};
@@ -213,7 +219,7 @@ struct State {
     random: Rng,
 }
 
-/// What a name stands for: a place in `State::files` or in `State::directories`.
+/// What a name stands for: an index into `State::files` or in `State::directories`.
 #[derive(Clone, Copy, PartialEq)]
 enum Entry {
     File(usize),
@@ -380,8 +386,8 @@ impl SimDisk {
     ///
     /// All later operations that change something fail.
     ///
-    /// The last one may be done in part. Then [`after_kill`](Self::after_kill) and [`after_power_cut`](Self::after_power_cut) show what a
-    /// crash at this moment leaves.
+    /// The last one may be done in part. Then [`after_kill`](Self::after_kill) and
+    /// [`after_power_cut`](Self::after_power_cut) show what a crash at this moment leaves.
     ///
     /// ```
     /// use annals::disk::SimDisk;
@@ -408,7 +414,8 @@ impl SimDisk {
         self.state.lock().faults.push(fault);
     }
 
-    /// Lets everything work again: takes back [`inject`](Self::inject) and [`stop_after`](Self::stop_after).
+    /// Lets everything work again: cancels [`inject`](Self::inject) and
+    /// [`stop_after`](Self::stop_after).
     ///
     #[doc = example!(disk)]
     /// disk.inject(Fault::new(Operation::Any).forever());
@@ -639,7 +646,8 @@ impl State {
         let contents = &mut self.files[file];
         if len < contents.live.len() {
             self.used -= space_for(contents.live.len()) - space_for(len);
-            // If a power cut takes this back, the bytes that were cut off may be there, also those that were never synced.
+            // If a power cut takes this back, the bytes that were cut off may be there, also those
+            // that were never synced.
             if contents.dirty.range(len / SECTOR..).next().is_some() && self.random.bool() {
                 contents.write_back(&mut self.random);
             }
@@ -647,7 +655,7 @@ impl State {
         }
     }
 
-    /// The place of a directory in `directories`.
+    /// The index of a directory in `directories`.
     fn directory(&self, path: &Path) -> Result<usize> {
         path.iter().skip(1).try_fold(0, |parent, name| {
             match name
@@ -664,7 +672,7 @@ impl State {
         })
     }
 
-    /// The place of a file in `files`.
+    /// The index of a file in `files`.
     fn file(&self, path: &Path) -> Result<usize> {
         let parent = self.directory(path.parent().unwrap_or(path))?;
         match path
@@ -704,7 +712,8 @@ impl State {
         }
     }
 
-    /// Gives the space of a file back if it was removed and is closed. Its bytes stay: a power cut may bring the name back.
+    /// Gives the space of a file back if it was removed and is closed. Its bytes stay: a power cut
+    /// may bring the name back.
     fn free_unused(&mut self, file: usize) {
         let file = &self.files[file];
         if !file.is_named && file.open_count == 0 {
@@ -821,7 +830,8 @@ impl Change {
     }
 }
 
-/// Cuts `bytes` off, or adds zeros. Without optimization, `Vec::resize` adds them one by one, which takes a fifth of the time of a test.
+/// Cuts `bytes` off, or adds zeros. Without optimization, `Vec::resize` adds them one by one, which
+/// takes a fifth of the time of a test.
 fn resize(bytes: &mut Vec<u8>, len: usize) {
     bytes.truncate(len);
     bytes.extend_from_slice(&vec![0; len - bytes.len()]);
@@ -853,7 +863,8 @@ impl Contents {
         self.dirty.extend(sectors.map(|sector| (sector, changes)));
     }
 
-    /// Brings all changed sectors to the disk. If the sync fails, some are lost, and reads return their old or their new bytes.
+    /// Brings all changed sectors to the disk. If the sync fails, some are lost, and reads return
+    /// their old or their new bytes.
     fn sync(&mut self, fails: bool, random: &mut Rng) {
         let synced = Arc::make_mut(&mut self.synced);
         self.lengths.drain(..).for_each(|len| resize(synced, len));
@@ -890,7 +901,8 @@ impl Contents {
         }
     }
 
-    /// Brings some changes to the disk, whose bytes are `synced`. Returns how many changes of length are among them.
+    /// Brings some changes to the disk, whose bytes are `synced`. Returns how many changes of
+    /// length are among them.
     fn keep_some(&self, synced: &mut Arc<Vec<u8>>, random: &mut Rng) -> usize {
         if self.lengths.is_empty() && self.dirty.is_empty() {
             return 0;
@@ -977,7 +989,8 @@ impl SimDirectory {
 
 #[cfg(test)]
 thread_local! {
-    /// What a test does before each operation of this thread, except for the operations that it causes itself.
+    /// What a test does before each operation of this thread, except for the operations that it
+    /// causes itself.
     pub(crate) static BEFORE_OPERATION: std::cell::RefCell<Option<Box<dyn FnMut()>>> = Default::default();
 }
 

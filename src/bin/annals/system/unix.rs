@@ -42,8 +42,8 @@ pub fn refuse_closed_pipe() -> io::Result<()> {
     Ok(())
 }
 
-/// Waits until the reader has taken everything from the pipe of standard output. Fails if the reader
-/// ends before that. Returns `false` if it takes nothing for `timeout`.
+/// Waits until the reader has taken everything from the pipe of standard output. Fails if the
+/// reader ends before that. Returns `false` if it takes nothing for `timeout`.
 pub fn wait_until_empty(pipe: &File, timeout: Duration) -> io::Result<bool> {
     let mut last_len = u64::MAX;
     let mut last_progress = Instant::now();

@@ -68,8 +68,8 @@ fn available_len(pipe: impl AsHandle) -> Option<u32> {
 pub fn refuse_closed_pipe() -> io::Result<()> {
     let mut status = IO_STATUS_BLOCK::default();
     let mut facts = FILE_PIPE_LOCAL_INFORMATION::default();
-    // SAFETY: `facts` has the type and the size that this class needs. If the output is no pipe, the
-    // call fails and leaves `facts` as it is.
+    // SAFETY: `facts` has the type and the size that this class needs. If the output is no pipe,
+    // the call fails and leaves `facts` as it is.
     unsafe {
         NtQueryInformationFile(
             io::stdout().as_raw_handle(),
