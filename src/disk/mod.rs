@@ -310,6 +310,7 @@ impl Lock {
 
     /// Closes the lock files that a forked child has inherited. Once the parent has ended, its
     /// directories can then be locked again.
+    #[cfg(unix)]
     pub(crate) fn forget_inherited() {
         // A thread of the parent may have held it at the moment of the fork.
         let locks = LOCKS.try_lock().map_or(Vec::new(), |locks| {

@@ -1,6 +1,6 @@
 //! The promises of `Directory` and `File`, on real and simulated disks.
 
-use crate::support::{TempDir, repeat, size};
+use crate::support::{TempDir, repeat, size, skip_under_wine};
 use annals::ErrorKind;
 use annals::disk::{Directory, File, RealDirectory, SimDisk, WriteMode};
 use fastrand::Rng;
@@ -45,7 +45,7 @@ fn kind<T>(result: annals::Result<T>, name: &str) -> ErrorKind {
         .err()
         .unwrap_or_else(|| panic!("{name}: this succeeded"));
     assert!(
-        error.to_string().contains(name),
+        error.to_string().replace('\\', "/").contains(name),
         "{error}: the name {name} is missing"
     );
     error.kind()
@@ -79,7 +79,9 @@ fn names_change() {
         assert_eq!(names(directory), [""; 0]);
         // A reader can finish, but nobody may believe that something is stored here.
         assert_eq!(bytes_of(&*file), b"third");
-        assert_eq!(kind(file.sync(), "a"), ErrorKind::NotFound);
+        if !skip_under_wine("Wine 8 does not tell that an open file was deleted") {
+            assert_eq!(kind(file.sync(), "a"), ErrorKind::NotFound);
+        }
         directory.sync().unwrap();
     });
 }

@@ -152,12 +152,21 @@ pub fn skip(what: &str, missing: &str) {
 
 /// Returns whether the test runs under an emulator, and then says that it is skipped, and `why`.
 pub fn skip_if_emulated(why: &str) -> bool {
-    let is_emulated = std::env::var_os(EMULATOR).is_some();
-    if is_emulated {
+    skip_if_set(EMULATOR, why)
+}
+
+/// The same for Wine, where it differs from Windows.
+pub fn skip_under_wine(why: &str) -> bool {
+    cfg!(windows) && skip_if_set("WINEPREFIX", why)
+}
+
+fn skip_if_set(variable: &str, why: &str) -> bool {
+    let is_set = std::env::var_os(variable).is_some();
+    if is_set {
         let thread = std::thread::current();
         println!("skipped: {}: {why}", thread.name().unwrap_or_default());
     }
-    is_emulated
+    is_set
 }
 
 /// The command that runs a program that was built for the same processor as this one.

@@ -18,7 +18,7 @@ use std::fmt;
 use std::io::{self, Write};
 use std::ops::Range;
 
-use std::path::{Path, PathBuf};
+use std::path::{MAIN_SEPARATOR, Path, PathBuf};
 
 /// The topic with the committed offsets of groups. Users do not see it as a topic.
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
@@ -453,12 +453,12 @@ fn copy(options: &RepairOptions, data: &DataDirectory, repaired: &mut Repaired) 
         && let Err(error) = broker.groups()
         && error
             .to_string()
-            .contains(&format!("{OFFSETS_TOPIC}/topic"))
+            .contains(&format!("{OFFSETS_TOPIC}{MAIN_SEPARATOR}topic"))
     {
         // The copy would have the same damaged settings.
         return Err(error.into());
     }
-    let directory = apply_creation(&from, &to)?;
+    let directory = create_copy(&from, &to)?;
     let progress = progress(partition_count);
     for number in 0..partition_count {
         let to = to.join(number.to_string());
@@ -468,7 +468,7 @@ fn copy(options: &RepairOptions, data: &DataDirectory, repaired: &mut Repaired) 
                 .0
                 .push(repair_partition(&from, &to, partition, &progress)?);
         } else {
-            apply_creation(&from, &to)?;
+            create_copy(&from, &to)?;
             repaired.0.push(RepairedPartition {
                 topic: name.clone(),
                 partition: number,
@@ -513,7 +513,7 @@ fn repair_partition(
     progress: &Progress,
 ) -> Outcome<RepairedPartition> {
     let from = topic.join(partition.partition.to_string());
-    apply_creation(&from, to)?;
+    create_copy(&from, to)?;
     let log_start = Partition::open_read_only(&from).map_or(0, |log| log.log_start_offset());
     let lost_offsets =
         Partition::repair_with_progress(&from, to, progress.next_partition(log_start))?;
@@ -528,7 +528,7 @@ fn repair_partition(
 
 /// Creates the directory of a copy. It gets the owner of the original, who has to open it later.
 /// Files in it get the same owner.
-fn apply_creation(original: &Path, copy: &Path) -> Outcome<RealDirectory> {
+fn create_copy(original: &Path, copy: &Path) -> Outcome<RealDirectory> {
     let owner = std::fs::metadata(original)
         .map_err(|error| annals::Error::from(error).at(original.display()));
     let owner = owner.map_err(missing(NO_PARTITION))?;

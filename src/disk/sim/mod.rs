@@ -750,7 +750,7 @@ impl State {
             let names: Vec<_> = self.directories[directory].live.keys().cloned().collect();
             names
                 .iter()
-                .try_for_each(|name| self.remove_all(directory, &path.join(name)))?;
+                .try_for_each(|name| self.remove_all(directory, &join(path, name)))?;
         }
         self.refuse_busy(path, Access::Remove)?;
         self.begin(Operation::Remove, path)?;
@@ -786,6 +786,16 @@ fn failed(path: &Path, kind: ErrorKind, message: &str) -> Error {
 /// A position in a file as an index. On a system with 32 bits, large ones must not wrap around.
 fn index(position: u64) -> usize {
     usize::try_from(position).unwrap_or(usize::MAX)
+}
+
+/// Like `Path::join`, but the paths of a simulated disk have `/` on all systems.
+fn join(directory: &Path, name: &str) -> PathBuf {
+    let mut path = directory.as_os_str().to_owned();
+    if path != "/" {
+        path.push("/");
+    }
+    path.push(name);
+    path.into()
 }
 
 fn name_of(path: &Path) -> String {
@@ -962,7 +972,7 @@ impl SimDirectory {
     }
 
     fn open_with(&self, name: &str, is_read_only: bool) -> Result<Arc<dyn File>> {
-        let path = self.path.join(name);
+        let path = join(&self.path, name);
         let mut state = self.disk.enter();
         state.refuse_busy(&path, Access::Open)?;
         state.begin(Operation::Open, &path)?;
@@ -1017,7 +1027,7 @@ impl Native for SimDirectory {
     }
 
     fn kind_of(&self, name: &str) -> Result<Option<Kind>> {
-        let entry = self.disk.state.lock().entry(&self.path.join(name));
+        let entry = self.disk.state.lock().entry(&join(&self.path, name));
         Ok(entry.map(|entry| match entry {
             Entry::File(_) => Kind::File,
             Entry::Directory(_) => Kind::Directory,
@@ -1033,7 +1043,7 @@ impl Native for SimDirectory {
     }
 
     fn create(&self, name: &str) -> Result<Arc<dyn File>> {
-        let path = self.path.join(name);
+        let path = join(&self.path, name);
         let mut state = self.disk.enter();
         state.refuse_busy(&path, Access::Open)?;
         state.begin(Operation::Create, &path)?;
@@ -1069,17 +1079,17 @@ impl Native for SimDirectory {
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<()> {
-        let path = self.path.join(from);
+        let path = join(&self.path, from);
         let mut state = self.disk.enter();
         state.refuse_busy(&path, Access::Rename)?;
-        state.refuse_busy(&self.path.join(to), Access::Replace)?;
+        state.refuse_busy(&join(&self.path, to), Access::Replace)?;
         state.begin(Operation::Rename, &path)?;
         let directory = state.directory(&self.path)?;
         let names = &state.directories[directory].live;
         match (names.get(from), names.get(to)) {
             (None, _) => Err(failed(&path, ErrorKind::NotFound, "there is no such file")),
             (Some(_), Some(Entry::Directory(_))) => Err(failed(
-                &self.path.join(to),
+                &join(&self.path, to),
                 ErrorKind::AlreadyExists,
                 "this is a directory",
             )),
@@ -1091,7 +1101,7 @@ impl Native for SimDirectory {
     }
 
     fn remove(&self, name: &str) -> Result<()> {
-        let path = self.path.join(name);
+        let path = join(&self.path, name);
         let mut state = self.disk.enter();
         state.refuse_busy(&path, Access::Remove)?;
         state.begin(Operation::Remove, &path)?;
@@ -1110,7 +1120,7 @@ impl Native for SimDirectory {
     }
 
     fn open_directory(&self, name: &str) -> Result<Self> {
-        let path = self.path.join(name);
+        let path = join(&self.path, name);
         let mut state = self.disk.enter();
         state.begin(Operation::Open, &path)?;
         state.directory(&path)?;
@@ -1118,7 +1128,7 @@ impl Native for SimDirectory {
     }
 
     fn create_directory(&self, name: &str) -> Result<Self> {
-        let path = self.path.join(name);
+        let path = join(&self.path, name);
         let mut state = self.disk.enter();
         let parent = state.directory(&self.path)?;
         match state.directories[parent].live.get(name) {
@@ -1138,7 +1148,7 @@ impl Native for SimDirectory {
     }
 
     fn remove_directory(&self, name: &str) -> Result<()> {
-        let path = self.path.join(name);
+        let path = join(&self.path, name);
         let mut state = self.disk.enter();
         state.directory(&path)?;
         let parent = state.directory(&self.path)?;

@@ -3,7 +3,7 @@
 //! These are the strictest ones, which apply to FAT and to older versions of Windows. There is no
 //! rule for mapped files, which Windows cannot cut: no file is mapped there or here.
 
-use super::{Change, Entry, Names, Operation, SimDirectory, State, failed};
+use super::{Change, Entry, Names, Operation, SimDirectory, State, failed, join};
 use crate::disk::portable::Windows;
 use crate::{Error, ErrorKind, Result};
 use std::collections::{BTreeMap, BTreeSet};
@@ -128,7 +128,7 @@ impl Windows for SimDirectory {
     fn sleep(&self, _delay: Duration) {}
 
     fn discard(&self, name: &str, prefix: &str) -> Result<()> {
-        let path = self.path.join(name);
+        let path = join(&self.path, name);
         let deleted = {
             let state = &mut *self.disk.enter();
             state.refuse_busy(&path, Access::Rename)?;
@@ -147,7 +147,7 @@ impl Windows for SimDirectory {
             deleted
         };
         let mut state = self.disk.enter();
-        let path = Path::new("/").join(&deleted);
+        let path = join(Path::new("/"), &deleted);
         if state.file(&path).is_ok() && state.begin(Operation::Remove, &path).is_ok() {
             state.remove(0, deleted);
         }

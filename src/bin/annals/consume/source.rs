@@ -4,7 +4,7 @@ use crate::failure::warn;
 use annals::{Durability, ErrorKind, Partition, Reader, RecordRef, Records, Timestamp};
 use indicatif::ProgressBar;
 use std::collections::VecDeque;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -146,7 +146,7 @@ fn sync_files(directory: &Path) -> io::Result<()> {
     }
     paths.push(directory.to_owned());
     for path in paths {
-        if let Err(error) = File::open(path).and_then(|file| file.sync_all()) {
+        if let Err(error) = crate::system::open_to_sync(&path).and_then(|file| file.sync_all()) {
             match error.kind() {
                 // A running writer renames a segment when it has synced it.
                 io::ErrorKind::NotFound => {}

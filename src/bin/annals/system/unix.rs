@@ -73,6 +73,11 @@ pub fn sync_output(file: &File) -> io::Result<()> {
     }
 }
 
+/// Opens a file or a directory with the least rights that a sync needs.
+pub fn open_to_sync(path: &Path) -> io::Result<File> {
+    File::open(path)
+}
+
 /// Closes standard output and its second handle `out`. What is written later is discarded.
 pub fn close_output(out: &mut File) -> io::Result<()> {
     *out = File::options().write(true).open("/dev/null")?;

@@ -6,6 +6,7 @@
 
 use std::fs::{File, Metadata};
 use std::io::{self, IsTerminal};
+use std::os::windows::fs::OpenOptionsExt;
 use std::os::windows::io::{AsHandle, AsRawHandle, FromRawHandle, IntoRawHandle, OwnedHandle};
 use std::path::Path;
 use std::ptr::null_mut;
@@ -16,7 +17,7 @@ use windows_sys::Wdk::Storage::FileSystem::{
 };
 use windows_sys::Win32::Foundation::ERROR_LOCK_VIOLATION;
 use windows_sys::Win32::Storage::FileSystem::{
-    FILE_TYPE_DISK, FILE_TYPE_PIPE, GetFileType, LockFile,
+    FILE_FLAG_BACKUP_SEMANTICS, FILE_TYPE_DISK, FILE_TYPE_PIPE, GetFileType, LockFile,
 };
 use windows_sys::Win32::System::Console::{STD_OUTPUT_HANDLE, SetStdHandle};
 use windows_sys::Win32::System::IO::IO_STATUS_BLOCK;
@@ -101,6 +102,15 @@ pub fn sync_output(file: &File) -> io::Result<()> {
         file.sync_all()?;
     }
     Ok(())
+}
+
+pub fn open_to_sync(path: &Path) -> io::Result<File> {
+    // `FlushFileBuffers` needs write access, and only this flag lets a directory be opened.
+    let mut options = File::options();
+    options
+        .write(true)
+        .custom_flags(FILE_FLAG_BACKUP_SEMANTICS)
+        .open(path)
 }
 
 pub fn close_output(out: &mut File) -> io::Result<()> {
