@@ -41,7 +41,7 @@ fn a_reader_does_not_take_a_new_topic_for_the_old_one() {
 
 #[test]
 fn a_reader_beside_the_writer_follows_it() {
-    let path = std::env::temp_dir().join(format!("annals-read-only-{}", std::process::id()));
+    let path = TempDir::new();
     let writer = Broker::open(&path).unwrap();
     let reader = Broker::open_read_only(&path).unwrap();
     assert!(reader.topics().unwrap().is_empty());
@@ -90,7 +90,6 @@ fn a_reader_beside_the_writer_follows_it() {
     assert!(values(&reader.topic("t").unwrap().partition(0).unwrap()).is_empty());
     reader.close().unwrap();
     writer.close().unwrap();
-    std::fs::remove_dir_all(&path).unwrap();
 }
 
 #[test]

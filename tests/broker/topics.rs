@@ -251,7 +251,8 @@ fn damage_concerns_one_topic_or_one_partition() {
     assert_eq!(broker.topics().unwrap(), ["a", "b", "c"]);
     let error = broker.topic("a").unwrap_err();
     assert!(
-        error.kind() == ErrorKind::Corrupt && error.to_string().replace('\\', "/").contains("a/topic"),
+        error.kind() == ErrorKind::Corrupt
+            && error.to_string().replace('\\', "/").contains("a/topic"),
         "{error}"
     );
     let error = broker.topic("b").unwrap().partition(1).unwrap_err();

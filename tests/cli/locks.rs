@@ -125,8 +125,14 @@ fn a_group_is_piped_into_produce_on_the_same_directory() {
     let pipe = |args: &str, topic: &str| {
         // Not the pipe of a `Child`: on Windows, a thread of this process would read and relay it.
         let (reader, writer) = io::pipe().unwrap();
-        let consume = on(&data, &format!("consume orders --group g --format json {args}"))
-            .stdout(writer).stderr(Stdio::piped()).spawn().unwrap();
+        let consume = on(
+            &data,
+            &format!("consume orders --group g --format json {args}"),
+        )
+        .stdout(writer)
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
         let produced = on(&data, &format!("produce {topic} --format json"))
             .stdin(reader)
             .output();
