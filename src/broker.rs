@@ -480,6 +480,11 @@ impl group::Topics for Weak<Inner> {
         let inner = self.upgrade().ok_or_else(closed)?;
         Broker { inner }.offsets_partition(create)
     }
+
+    fn coordinator_epoch(&self) -> Option<u32> {
+        let inner = self.upgrade()?;
+        Broker { inner }.coordinator_epoch()
+    }
 }
 
 /// The topics that were used since the broker was opened. `None`: a thread is creating or deleting
@@ -1076,9 +1081,14 @@ impl Broker {
     }
 
     /// The brokers, and which of them leads each partition. This does not wait for the network.
-    #[allow(dead_code, reason = "only servers use it")]
     pub(crate) fn leaders(&self) -> Result<Leaders> {
         self.backend().leaders()
+    }
+
+    /// The epoch of the catalog's leader, if this broker is the [coordinator](Leaders::coordinator).
+    pub(crate) fn coordinator_epoch(&self) -> Option<u32> {
+        let leaders = self.leaders().ok()?;
+        (leaders.coordinator()? == leaders.this_broker).then_some(leaders.controller_epoch)
     }
 
     /// As [`Backend::advertise`].

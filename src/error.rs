@@ -95,6 +95,28 @@ pub(crate) enum Reason {
     /// annals was built without the codec of a batch.
     UnsupportedCompression,
 
+    // Groups.
+    /// No group can have this name.
+    InvalidGroupName,
+    /// The group has neither members nor offsets.
+    UnknownGroup,
+    /// Only a group without members allows this.
+    NonEmptyGroup,
+    /// The group, or all groups together, can take no more members.
+    GroupFull,
+    /// The member cannot agree with the others on a protocol type or an assignor.
+    InconsistentProtocol,
+    /// The group has no such member.
+    UnknownMember,
+    /// A member of KIP-848 has the instance id, and has not left.
+    UnreleasedInstanceId,
+    /// A classic member has missed a round.
+    IllegalGeneration,
+    /// A classic member has to join the next round first.
+    RebalanceInProgress,
+    /// A member of KIP-848 has not owned the partition since the epoch that it names.
+    StaleMemberEpoch,
+
     // Producers.
     /// A newer instance of the producer has written to the partition.
     OldProducerEpoch,

@@ -72,6 +72,8 @@ pub(crate) struct Leaders {
     pub(crate) client_addresses: BTreeMap<u32, String>,
     /// The broker that leads the catalog, if one is known.
     pub(crate) controller: Option<u32>,
+    /// Counts the leaders of the catalog.
+    pub(crate) controller_epoch: u32,
     /// By the number of the shard.
     pub(crate) shards: BTreeMap<u32, Leadership>,
 }
@@ -90,6 +92,19 @@ pub(crate) struct Leadership {
 impl Leaders {
     /// The number of a broker that works alone. Tests of Kafka's clients expect it to be 0.
     const ALONE: u32 = 0;
+
+    /// The broker to which Kafka's clients send the requests of groups and transactions.
+    ///
+    /// It is the controller if that serves clients. Otherwise all brokers have to choose the same
+    /// other one. They prefer the leader of a shard, because that broker is known to be running.
+    pub(crate) fn coordinator(&self) -> Option<u32> {
+        let controller = self.controller?;
+        let mut candidates = std::iter::once(controller)
+            .chain(self.shards.values().filter_map(|shard| shard.leader))
+            .chain(self.client_addresses.keys().copied());
+        let serving = candidates.find(|it| self.client_addresses.contains_key(it));
+        Some(serving.unwrap_or(controller))
+    }
 
     #[allow(dead_code, reason = "only servers use it")]
     pub(crate) fn of(&self, topic_id: u128, partition: u32) -> Leadership {

@@ -185,12 +185,14 @@ impl Router {
                 },
             )
         };
+        let (controller, controller_epoch) = self.leadership(CATALOG);
         Leaders {
             cluster_id: self.context.rpc.cluster().map(|cluster| cluster.0),
             this_broker: self.context.options.member.number,
             brokers: self.shards.brokers().into_iter().collect(),
             client_addresses: self.context.metadata.placement().client_addresses,
-            controller: self.leadership(CATALOG).0,
+            controller,
+            controller_epoch,
             shards: data_shards().map(describe).collect(),
         }
     }

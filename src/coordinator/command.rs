@@ -38,6 +38,13 @@ pub(crate) enum Command {
     Transaction(TransactionCommand),
     /// Deletes the offsets of a group without members.
     DeleteGroup { group: Arc<str> },
+    /// Deletes offsets of topics that no member reads.
+    DeleteOffsets {
+        group: Arc<str>,
+        partitions: Vec<TopicPartition>,
+    },
+    /// Changes nothing. A broker that has applied it has applied all earlier commands.
+    Barrier,
     /// Lets all members leave that run in this process, or in an earlier one of its node.
     Disconnect(Host),
 }
@@ -67,6 +74,23 @@ pub(crate) enum Action {
     Leave,
     /// Removes a static member that has left, and has not returned within its `session_timeout`.
     Expel,
+    /// Removes a remote member at once, unless it has joined again since it had this `number`.
+    Remove { number: u64 },
+    /// A classic member joins the round that follows on `generation`.
+    Rejoin { profile: Profile, generation: i32 },
+    /// The leader of the classic members says what each of them gets in `generation`.
+    Sync {
+        generation: i32,
+        shares: BTreeMap<MemberId, Share>,
+    },
+    /// Replaces the profile of a member of KIP-848.
+    Update(Profile),
+    /// A member of KIP-848 that is at `epoch` gives up partitions. Then it is told which ones it
+    /// has to give up next. If there are none, it takes its targets that are free.
+    Reconcile {
+        epoch: u64,
+        released: Vec<(TopicPartition, Ownership)>,
+    },
 }
 
 /// From which late members a member takes partitions.
@@ -88,8 +112,109 @@ pub(crate) struct Profile {
     pub(crate) subscription: Subscription,
     /// The names of the assignors that the member can run. The first one is preferred.
     pub(crate) assignors: Vec<Arc<str>>,
-    /// How long a static member may be away.
+    /// How long a static member may be away, and a remote one may be silent.
     pub(crate) session_timeout: Duration,
+    /// `None` if the member runs in the process `host`. A remote member has the default host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) remote: Option<Box<Remote>>,
+}
+
+/// What a member that speaks Kafka's protocol says besides.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Remote {
+    /// The IP address from which the member has joined.
+    pub(crate) address: Arc<str>,
+    /// How long the member may need to join a round, or to give up partitions.
+    pub(crate) rebalance_timeout: Duration,
+    /// `None` for a member of KIP-848.
+    pub(crate) classic: Option<Classic>,
+    pub(crate) pattern: Option<Pattern>,
+}
+
+/// What a member of the classic protocol says when it joins a round.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Classic {
+    /// All classic members of a group have the same, for example `consumer` or `connect`.
+    pub(crate) protocol_type: Arc<str>,
+    /// What the leader gets to know, for each of the member's assignors.
+    pub(crate) metadata: Vec<Metadata>,
+    /// What the member still owns. `None` if only a leader can assign to it.
+    pub(crate) owned: Option<Vec<TopicPartition>>,
+}
+
+/// How a member of KIP-848 chooses its topics. The server adds those that match to the member's
+/// subscription, because the result depends on the member's permissions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Pattern {
+    pub(crate) regex: Arc<str>,
+    /// The topics that the member wants besides.
+    pub(crate) named: BTreeSet<Arc<str>>,
+}
+
+/// What the leader of the classic members gives to one of them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Share {
+    pub(crate) bytes: Metadata,
+    /// The partitions that the bytes name, if the server can read them. Only descriptions use this.
+    pub(crate) partitions: Vec<TopicPartition>,
+}
+
+/// Bytes that one client writes for another one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Metadata(
+    #[cfg_attr(feature = "cluster", serde(with = "serde_bytes"))] pub(crate) Vec<u8>,
+);
+
+/// About what a member takes in memory without its lists, and what an entry of a list takes without
+/// its text. These are not `size_of`, because all brokers have to count alike.
+const MEMBER_BYTES: usize = 512;
+const ENTRY_BYTES: usize = 32;
+
+fn partitions_size(partitions: &[TopicPartition]) -> usize {
+    partitions
+        .iter()
+        .map(|it| ENTRY_BYTES + it.topic.len())
+        .sum()
+}
+
+impl Profile {
+    pub(crate) fn classic(&self) -> Option<&Classic> {
+        self.remote.as_ref()?.classic.as_ref()
+    }
+
+    /// What a classic member has to say to a leader that runs this assignor.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn metadata(&self, assignor: &str) -> Option<&[u8]> {
+        let index = self.assignors.iter().position(|it| **it == *assignor)?;
+        Some(&self.classic()?.metadata.get(index)?.0)
+    }
+
+    /// About how much memory a remote member takes. It is zero for any other member.
+    pub(super) fn remote_bytes(&self) -> usize {
+        let Some(remote) = &self.remote else {
+            return 0;
+        };
+        let pattern = remote.pattern.iter();
+        let texts = (self.subscription.topics.iter())
+            .chain(&self.assignors)
+            .chain(&self.instance_id)
+            .chain([&self.client_id])
+            .chain(pattern.flat_map(|it| it.named.iter().chain([&it.regex])));
+        let mut bytes = MEMBER_BYTES + texts.map(|it| ENTRY_BYTES + it.len()).sum::<usize>();
+        if let Some(classic) = &remote.classic {
+            bytes += classic.protocol_type.len();
+            bytes += classic.metadata.iter().map(|it| it.0.len()).sum::<usize>();
+            bytes += partitions_size(classic.owned.as_deref().unwrap_or_default());
+        }
+        bytes
+    }
+}
+
+impl Share {
+    /// About how much memory it takes.
+    pub(super) fn size(&self) -> usize {
+        ENTRY_BYTES + self.bytes.0.len() + partitions_size(&self.partitions)
+    }
 }
 
 /// The topics that a member wants to read.
@@ -130,7 +255,7 @@ pub(crate) struct Commit {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CommitEntry {
     pub(crate) partition: TopicPartition,
-    /// `None` if the consumer is no member.
+    /// `None` if the consumer is no member, or is remote.
     pub(crate) ownership: Option<Ownership>,
     pub(crate) committed: Committed,
 }
@@ -148,4 +273,7 @@ pub(crate) enum CommitKind {
     /// has another owner. Otherwise the next owner could begin at a later log end, and skip
     /// records.
     Start,
+    /// As `Explicit`, from a client of Kafka's protocol. A member names no ownerships, but its
+    /// generation if it is classic, and otherwise its epoch.
+    Remote { generation: i32 },
 }

@@ -11,11 +11,27 @@
 //!
 //! So a partition has one owner or none, and only partitions that move are given up. This is the
 //! model of Kafka's KIP-848.
+//!
+//! Members in a broker's process poll. [`remote`] and [`rounds`] add those of Kafka's protocol.
+
+#[cfg_attr(
+    not(feature = "kafka"),
+    allow(dead_code, reason = "the server uses it")
+)]
+pub(super) mod remote;
+#[cfg_attr(
+    not(feature = "kafka"),
+    allow(dead_code, reason = "the server uses it")
+)]
+pub(super) mod rounds;
 
 use super::command::{Action, Host, MemberId, Ownership, Profile, Subscription, Takeover, Targets};
 use super::{Event, FactsOf, TopicFacts, deleted};
+use crate::error::Reason;
 use crate::record::TopicPartition;
 use crate::{Error, Result};
+use remote::Progress;
+use rounds::{Phase, Round};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,12 +47,15 @@ pub(crate) struct Members {
     /// The epoch for which the targets were chosen.
     assigned_epoch: u64,
     members: BTreeMap<MemberId, Member>,
-    /// Counts the members that have joined.
+    /// The number of the member that has joined last.
     joins: u64,
     /// The topics that members have subscribed to, as far as they exist.
     topics: BTreeMap<Arc<str>, KnownTopic>,
     /// Each place has an owner or a target. Both are members, and no owner is away.
     places: BTreeMap<TopicPartition, Place>,
+    /// Set while the group has classic members.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    round: Option<Round>,
     /// What has happened since the coordinator last collected it.
     #[serde(skip)]
     pub(super) events: Vec<Event>,
@@ -47,10 +66,13 @@ pub(crate) struct Member {
     pub(crate) profile: Profile,
     pub(crate) presence: Presence,
     /// A member that has joined later has a higher number.
-    number: u64,
+    pub(crate) number: u64,
     /// The epoch in which the member last became late. Brokers have no common clock, so this says
     /// which of two members was late first.
     late_epoch: u64,
+    /// Set for a member of KIP-848.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) progress: Option<Progress>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,6 +127,8 @@ impl Members {
         Self {
             epoch,
             assigned_epoch: epoch,
+            // A member that returns to a group that was empty gets another number.
+            joins: epoch,
             ..Self::default()
         }
     }
@@ -113,18 +137,28 @@ impl Members {
         self.epoch
     }
 
-    /// Whether the group has changed since its targets were chosen.
+    /// The epoch for which the targets were chosen.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn assigned_epoch(&self) -> u64 {
+        self.assigned_epoch
+    }
+
+    /// Whether the group has changed since its targets were chosen, and no client assigns.
     pub(crate) fn is_assignment_due(&self) -> bool {
-        self.assigned_epoch != self.epoch
+        self.assigned_epoch != self.epoch && !self.has_leader()
     }
 
     /// Whether each partition is with its target.
     pub(crate) fn is_stable(&self) -> bool {
         let is_settled = |place: &Place| place.owner() == place.target.as_ref();
-        !self.is_assignment_due() && self.places.values().all(is_settled)
+        !self.is_assignment_due()
+            && self.places.values().all(is_settled)
+            && self
+                .round()
+                .is_none_or(|round| round.phase == Phase::Stable)
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
@@ -132,7 +166,7 @@ impl Members {
         self.members.get(id)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&MemberId, &Member)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&MemberId, &Member)> {
         self.members.iter()
     }
 
@@ -155,16 +189,32 @@ impl Members {
         members
     }
 
-    /// Each partition with its owner, or with its target if it is free.
+    /// Each partition with its owner, or with its target if it is free. If a client assigns, this
+    /// is what it has last decided.
     pub(crate) fn holders(&self) -> impl Iterator<Item = (&TopicPartition, &MemberId)> {
-        self.places.iter().filter_map(|(partition, place)| {
+        let shares = self.round().and_then(|round| round.shares.as_ref());
+        let shares = shares
+            .into_iter()
+            .flatten()
+            .filter(|(id, _)| self.members.contains_key(*id));
+        let given = shares.flat_map(|(id, share)| share.partitions.iter().map(move |it| (it, id)));
+        let placed = self.places.iter().filter_map(|(partition, place)| {
             Some((partition, place.owner().or(place.target.as_ref())?))
-        })
+        });
+        placed.chain(given)
     }
 
-    /// The name of an assignor that all members offer. The preference of the oldest member counts.
+    /// The name of the assignor that the group uses. In a mixed group, classic members have no say.
     pub(crate) fn assignor(&self) -> Option<&Arc<str>> {
-        let members = || self.members.values();
+        match self.round() {
+            Some(round) if round.leader.is_some() => Some(&round.protocol),
+            _ => self.common_assignor(|member| !member.is_classic()),
+        }
+    }
+
+    /// An assignor that all of these members offer. The preference of the oldest one counts.
+    fn common_assignor(&self, is_counted: fn(&Member) -> bool) -> Option<&Arc<str>> {
+        let members = || self.members.values().filter(|member| is_counted(member));
         let oldest = members().min_by_key(|member| member.number)?;
         let mut offered = oldest.profile.assignors.iter();
         offered.find(|name| members().all(|member| member.profile.assignors.contains(name)))
@@ -261,6 +311,27 @@ impl Members {
                 self.subscribe(id, subscription);
                 self.update_topics(facts_of);
             }
+            (Action::Update(profile), Some(Presence::Active)) => {
+                self.update(id, profile)?;
+                self.update_topics(facts_of);
+            }
+            (
+                Action::Rejoin {
+                    profile,
+                    generation,
+                },
+                Some(_),
+            ) => {
+                self.rejoin(id, profile, *generation)?;
+                self.update_topics(facts_of);
+            }
+            (Action::Sync { generation, shares }, Some(_)) => self.sync(id, *generation, shares),
+            (Action::Reconcile { epoch, released }, Some(_)) => {
+                self.reconcile(id, *epoch, released)?
+            }
+            (Action::Remove { number }, Some(_)) if self.members[id].number == *number => {
+                self.remove(id)
+            }
             (Action::Take(takeover), Some(Presence::Active)) => self.take(id, *takeover),
             (Action::Release(partitions), Some(_)) => self.release(id, partitions),
             (Action::Late, Some(Presence::Active)) => self.set_presence(id, Presence::Late),
@@ -274,7 +345,8 @@ impl Members {
                 self.remove(id);
             }
             // The command is repeated, or another one has made it needless.
-            (_, Some(_)) | (Action::Late | Action::Leave | Action::Expel, None) => {}
+            (_, Some(_))
+            | (Action::Late | Action::Leave | Action::Expel | Action::Remove { .. }, None) => {}
             (_, None) => return Err(unknown_member(id)),
         }
         Ok(())
@@ -290,33 +362,30 @@ impl Members {
         if previous.is_some() && old_id.is_some() && previous != old_id.as_ref() {
             return Err(replaced());
         }
-        let others = || self.iter().filter(|(id, _)| Some(*id) != old_id.as_ref());
-        let is_common = |name| others().all(|(_, other)| other.profile.assignors.contains(name));
-        if !profile.assignors.iter().any(is_common) {
-            bail!(
-                Conflict,
-                "the members of the group have no assignor in common with [{}]",
-                profile.assignors.join(", ")
-            );
+        let has_heartbeats = profile.remote.is_some() && profile.classic().is_none();
+        if has_heartbeats
+            && old_id
+                .as_ref()
+                .is_some_and(|it| self.progress(it).is_some())
+        {
+            let error = error!(Conflict, "the member with this instance id has not left");
+            return Err(error.because(Reason::UnreleasedInstanceId));
         }
-        if others().count() >= MEMBERS_MAX {
-            bail!(
-                TooLarge,
-                "the group has {MEMBERS_MAX} members, which is the limit"
-            );
-        }
+        self.ensure_fits(profile, old_id.as_ref())?;
         self.joins += 1;
         let member = Member {
             profile: profile.clone(),
             presence: Presence::Active,
             number: self.joins,
             late_epoch: 0,
+            progress: has_heartbeats.then(|| Progress::new(self.epoch)),
         };
         self.members.insert(id.clone(), member);
         self.events.push(Event::News(id.clone()));
         let Some((old_id, old)) = old_id.and_then(|old_id| self.members.remove_entry(&old_id))
         else {
             self.next_epoch();
+            self.join_round(id);
             return Ok(());
         };
         // Nothing is reserved for a late member.
@@ -332,7 +401,65 @@ impl Members {
                 place.target = Some(id.clone());
             }
         }
+        self.succeed_in_round(id, &old_id, &old.profile);
         self.events.push(Event::Replaced(old_id));
+        Ok(())
+    }
+
+    /// Fails unless a member can be in the group, in the place of the member `replaced`.
+    ///
+    /// # Errors
+    /// `Conflict` if it cannot agree with the others on an assignor. `TooLarge` if the group is
+    /// full.
+    pub(crate) fn ensure_fits(&self, profile: &Profile, replaced: Option<&MemberId>) -> Result<()> {
+        let inconsistent = |error: Error| Err(error.because(Reason::InconsistentProtocol));
+        let others = self.iter().filter(|(id, _)| Some(*id) != replaced);
+        let others: Vec<_> = others.map(|(_, member)| &member.profile).collect();
+        let (alike, unlike): (Vec<&Profile>, Vec<_>) = (others.iter().copied())
+            .partition(|it| it.classic().is_some() == profile.classic().is_some());
+        let is_common = |name| alike.iter().all(|other| other.assignors.contains(name));
+        if !profile.assignors.iter().any(is_common) {
+            return inconsistent(error!(
+                Conflict,
+                "the members of the group have no assignor in common with [{}]",
+                profile.assignors.join(", ")
+            ));
+        }
+        let all = others.iter().copied().chain([profile]);
+        let classic: Vec<_> = all.filter_map(Profile::classic).collect();
+        if classic
+            .iter()
+            .any(|it| it.protocol_type != classic[0].protocol_type)
+        {
+            return inconsistent(error!(Conflict, "the group has another protocol type"));
+        }
+        if !unlike.is_empty() && classic.iter().any(|it| it.owned.is_none()) {
+            return inconsistent(error!(
+                Conflict,
+                "a client with an assignor or a protocol type of its own, such as Kafka Streams, \
+                 can be in a group only with clients like itself: use another group"
+            ));
+        }
+        if others.len() >= MEMBERS_MAX {
+            let error = error!(
+                TooLarge,
+                "the group has {MEMBERS_MAX} members, which is the limit"
+            );
+            return Err(error.because(Reason::GroupFull));
+        }
+        Ok(())
+    }
+
+    /// Replaces the profile of a remote member. Its instance id stays.
+    fn update(&mut self, id: &MemberId, profile: &Profile) -> Result<()> {
+        self.ensure_fits(profile, Some(id))?;
+        self.subscribe(id, &profile.subscription);
+        let member = self.members.get_mut(id).expect("`apply` has found it");
+        let old = std::mem::replace(&mut member.profile, profile.clone());
+        member.profile.instance_id = old.instance_id;
+        if old.assignors != profile.assignors {
+            self.next_epoch();
+        }
         Ok(())
     }
 
@@ -438,7 +565,7 @@ impl Members {
     pub(super) fn disconnect(&mut self, is_gone: &dyn Fn(Host) -> bool) {
         let gone: Vec<_> = self
             .iter()
-            .filter(|(_, it)| it.presence != Presence::Away && is_gone(it.profile.host))
+            .filter(|(_, it)| it.host().is_some_and(is_gone))
             .map(|(id, _)| id.clone())
             .collect();
         gone.iter().for_each(|id| self.leave(id));
@@ -520,6 +647,11 @@ impl Members {
             }
             is_kept
         });
+        if losers.iter().any(|id| self.members[id].is_classic())
+            && let Some(round) = &mut self.round
+        {
+            round.phase = Phase::Joining;
+        }
         self.notify(losers);
         for (name, facts) in found {
             let first_epoch = self.epoch;
@@ -549,6 +681,12 @@ impl Members {
 }
 
 impl Member {
+    /// The process in which the member runs. `None` if it is remote or away.
+    pub(super) fn host(&self) -> Option<Host> {
+        let is_local = self.presence != Presence::Away && self.profile.remote.is_none();
+        is_local.then_some(self.profile.host)
+    }
+
     /// Whether an assignor may give partitions of a topic to this member.
     fn wants(&self, topic: &str) -> bool {
         self.presence != Presence::Late && self.profile.subscription.topics.contains(topic)
@@ -580,6 +718,7 @@ pub(super) fn unknown_member(id: &str) -> Error {
         "{id} is no longer a member of the group: another consumer has joined with the same \
          `group_instance_id`, or its broker has not responded for some time"
     )
+    .because(Reason::UnknownMember)
 }
 
 /// The error of a static member that has a successor.

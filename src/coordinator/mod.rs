@@ -11,7 +11,7 @@
 //! - Assignors run outside. They may be closures, which only some brokers have, and they may
 //!   improve from one version to the next. Their result arrives as a command.
 //! - Timers run outside, and submit commands. A member times its own polls. [`SessionTimers`] time
-//!   the static members that are away.
+//!   the static members that are away. `group::remote` times the members of Kafka's protocol.
 //!
 //! Only changes are commands. A poll that finds nothing new does not reach the coordinator.
 
@@ -24,26 +24,37 @@ pub(crate) use command::{
     Action, Command, Commit, CommitEntry, CommitKind, Host, MemberId, Ownership, Profile,
     Subscription, Takeover, Targets,
 };
+#[cfg(any(test, feature = "kafka"))]
+pub(crate) use command::{Classic, Metadata, Remote, Share};
+pub(crate) use members::remote::Duty;
 pub(crate) use members::{Members, Presence, replaced};
+#[cfg(any(test, feature = "kafka"))]
+pub(crate) use members::{remote::to_wire_epoch, rounds::Phase};
 pub use offsets::CommittedOffset;
-pub(crate) use offsets::{Committed, GroupOffsets, Millis, Offsets, to_millis};
+pub(crate) use offsets::{Committed, GroupOffsets, METADATA_LEN_MAX, Millis, Offsets, to_millis};
 pub(crate) use transactions::{
     Init, Origin, ProducerEpoch, Status, Transaction, TransactionAction, TransactionCommand,
     TransactionKey, TransactionTimers, Transactions, replaced_producer,
 };
+#[cfg(feature = "kafka")]
+pub(crate) use {command::Pattern, members::Member, members::rounds::rebalancing};
 
+use crate::error::Reason;
 use crate::record::TopicPartition;
 use crate::{Error, ErrorKind, Result};
 use members::unknown_member;
-use offsets::METADATA_LEN_MAX;
+
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The most groups that can have members at the same time.
+/// The most groups that can have members at the same time. Remote clients also cannot commit for
+/// a new group while so many have offsets.
 const GROUPS_MAX: usize = 100_000;
+/// The most memory that the remote members of all groups may take, with their metadata and shares.
+const REMOTE_BYTES_MAX: usize = 32 << 20;
 /// The longest name of a group, in bytes. It is the longest string of Kafka's protocol.
 const GROUP_NAME_LEN_MAX: usize = 32_767;
 
@@ -69,6 +80,9 @@ pub(crate) struct Coordinator {
     offsets: Offsets,
     #[serde(default)]
     transactions: Transactions,
+    /// The sum of [`remote_bytes`] over all groups.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    remote_bytes: usize,
     /// What has happened since [`Coordinator::take_events`], each with the name of its group.
     #[serde(skip)]
     events: Vec<(Arc<str>, Event)>,
@@ -91,6 +105,8 @@ pub(crate) enum Event {
         members: usize,
         partitions: usize,
     },
+    /// A group that has or had remote members may have changed.
+    Remote,
     /// A static member has left, so its session timer starts.
     Away,
     /// A static member has not returned in time.
@@ -167,15 +183,7 @@ impl Coordinator {
                 action,
             } => {
                 ensure_group_name(group)?;
-                if matches!(action, Action::Join { .. })
-                    && self.members.len() >= GROUPS_MAX
-                    && !self.members.contains_key(group)
-                {
-                    bail!(
-                        TooLarge,
-                        "{GROUPS_MAX} groups have members, which is the limit"
-                    );
-                }
+                self.ensure_room(group, member, action)?;
                 self.change_members(group, now, |it| it.apply(member, action, facts_of))
             }
             Command::Assign {
@@ -188,15 +196,62 @@ impl Coordinator {
             Command::DeleteGroup { group } => {
                 self.ensure_no_members(group)?;
                 if !self.offsets.remove_group(group, &mut self.events) {
-                    bail!(NotFound, "there is no group {group}");
+                    return Err(no_group(group));
                 }
                 Ok(())
             }
+            Command::DeleteOffsets { group, partitions } => {
+                let members = self.members(group);
+                if members.is_none() && !self.offsets.groups.contains_key(group) {
+                    return Err(no_group(group));
+                }
+                if members.is_some_and(|all| partitions.iter().any(|it| all.may_read(&it.topic))) {
+                    let error = error!(Conflict, "a member of group {group} reads the topic");
+                    return Err(error.because(Reason::NonEmptyGroup));
+                }
+                self.offsets.remove(group, partitions, &mut self.events);
+                Ok(())
+            }
+            Command::Barrier => Ok(()),
             Command::Disconnect(last) => {
                 self.disconnect(&|it| it.node == last.node && it <= *last, now);
                 Ok(())
             }
         }
+    }
+
+    /// Fails if an action would exceed a limit that all groups share.
+    fn ensure_room(&self, group: &str, member: &str, action: &Action) -> Result<()> {
+        let members = self.members(group);
+        if matches!(action, Action::Join { .. })
+            && members.is_none()
+            && self.members.len() >= GROUPS_MAX
+        {
+            let error = error!(
+                TooLarge,
+                "{GROUPS_MAX} groups have members, which is the limit"
+            );
+            return Err(error.because(Reason::GroupFull));
+        }
+        let added = match action {
+            Action::Join { profile, .. }
+            | Action::Rejoin { profile, .. }
+            | Action::Update(profile) => {
+                let old = members.and_then(|it| it.get(member));
+                let old_bytes = old.map_or(0, |it| it.profile.remote_bytes());
+                profile.remote_bytes().saturating_sub(old_bytes)
+            }
+            Action::Sync { shares, .. } => shares.values().map(command::Share::size).sum(),
+            _ => 0,
+        };
+        if added > 0 && self.remote_bytes + added > REMOTE_BYTES_MAX {
+            let error = error!(
+                TooLarge,
+                "the remote members of all groups would take more than {REMOTE_BYTES_MAX} bytes"
+            );
+            return Err(error.because(Reason::GroupFull));
+        }
+        Ok(())
     }
 
     fn commit(&mut self, commit: &Commit, facts_of: FactsOf<'_>, now: Millis) -> Result<()> {
@@ -215,6 +270,15 @@ impl Coordinator {
         ensure_group_name(group)?;
         if commit.member.is_none() {
             self.ensure_no_members(group)?;
+        }
+        if matches!(commit.kind, CommitKind::Remote { .. })
+            && self.offsets.groups.len() >= GROUPS_MAX
+            && !self.offsets.groups.contains_key(group)
+        {
+            bail!(
+                TooLarge,
+                "{GROUPS_MAX} groups have offsets, which is the limit"
+            );
         }
         let mut accepted = Vec::with_capacity(commit.entries.len());
         for entry in &commit.entries {
@@ -243,7 +307,10 @@ impl Coordinator {
         facts_of: FactsOf<'_>,
     ) -> Result<()> {
         let (group, partition) = (&commit.group, &entry.partition);
-        if let Some(member) = &commit.member {
+        if let (Some(member), CommitKind::Remote { generation }) = (&commit.member, commit.kind) {
+            let members = self.members(group).ok_or_else(|| unknown_member(member))?;
+            members.ensure_may_commit(member, generation, partition)?;
+        } else if let Some(member) = &commit.member {
             let Some(ownership) = entry.ownership else {
                 bail!(Fenced, "{member} has never owned {partition}");
             };
@@ -283,10 +350,11 @@ impl Coordinator {
 
     fn ensure_no_members(&self, group: &str) -> Result<()> {
         if self.members.contains_key(group) {
-            bail!(
+            let error = error!(
                 Conflict,
                 "group {group} has members: only they can change its offsets"
             );
+            return Err(error.because(Reason::NonEmptyGroup));
         }
         Ok(())
     }
@@ -301,7 +369,14 @@ impl Coordinator {
         let entry = self.members.entry(group.clone());
         let members = entry.or_insert_with(|| Members::new(self.epoch_floor));
         let was_empty = members.is_empty();
+        let bytes_before = remote_bytes(group, members);
         let result = change(members);
+        members.advance_round();
+        let bytes = remote_bytes(group, members);
+        self.remote_bytes = (self.remote_bytes + bytes).saturating_sub(bytes_before);
+        if bytes + bytes_before > 0 {
+            members.events.push(Event::Remote);
+        }
         let events = members.events.drain(..);
         self.events.extend(events.map(|it| (group.clone(), it)));
         let is_empty = members.is_empty();
@@ -396,11 +471,24 @@ impl Coordinator {
     #[cfg(feature = "cluster")]
     pub(crate) fn hosts(&self) -> BTreeSet<Host> {
         let members = self.members.values().flat_map(Members::iter);
-        members
-            .filter(|(_, member)| member.presence != Presence::Away)
-            .map(|(_, member)| member.profile.host)
-            .collect()
+        members.filter_map(|(_, member)| member.host()).collect()
     }
+}
+
+/// About how much memory a group takes for its remote members. It is zero if there are none.
+fn remote_bytes(name: &str, members: &Members) -> usize {
+    match members.remote_bytes() {
+        0 => 0,
+        bytes => bytes + name.len(),
+    }
+}
+
+fn is_zero(number: &usize) -> bool {
+    *number == 0
+}
+
+fn no_group(name: &str) -> Error {
+    error!(NotFound, "there is no group {name}").because(Reason::UnknownGroup)
 }
 
 /// Times the static members that are away. In a cluster, only the leader of the catalog does this,
@@ -447,11 +535,12 @@ impl SessionTimers {
 /// may be called. Control characters are refused, because names are shown in terminals.
 pub(crate) fn ensure_group_name(name: &str) -> Result<()> {
     if !(1..=GROUP_NAME_LEN_MAX).contains(&name.len()) || name.contains(char::is_control) {
-        bail!(
+        let error = error!(
             InvalidInput,
             "{name:?} is no name for a group: it needs 1 to {GROUP_NAME_LEN_MAX} bytes, and no \
              control characters"
         );
+        return Err(error.because(Reason::InvalidGroupName));
     }
     Ok(())
 }

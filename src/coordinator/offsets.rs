@@ -205,6 +205,26 @@ impl Offsets {
         });
     }
 
+    /// Removes some offsets of a group.
+    pub(super) fn remove(
+        &mut self,
+        name: &Arc<str>,
+        partitions: &[TopicPartition],
+        events: &mut Events,
+    ) {
+        let Some(group) = self.groups.get_mut(name) else {
+            return;
+        };
+        for partition in partitions {
+            // Also without an offset, because an earlier call may have failed to store its removal.
+            let (partition, before) = (partition.clone(), group.partitions.remove(partition));
+            events.push((name.clone(), Event::Offset { partition, before }));
+        }
+        if group.partitions.is_empty() {
+            self.remove_group(name, events);
+        }
+    }
+
     /// Removes all offsets of a group. Returns `false` if it has none.
     pub(super) fn remove_group(&mut self, name: &Arc<str>, events: &mut Events) -> bool {
         let Some(group) = self.groups.remove(name) else {

@@ -59,7 +59,7 @@ impl Assignor {
     /// The rule gets the members and the partitions that they want, both in order. It returns the
     /// index of a member for each partition.
     /// This member must have subscribed to the topic. The rule runs during the poll of any member,
-    /// so it must not wait for other members.
+    /// or on the timer's thread if the group has Kafka clients. So it must not wait for members.
     ///
     /// ```
     /// use annals::{Assignor, Broker, TopicOptions};
@@ -99,6 +99,13 @@ impl Assignor {
             Self::CooperativeSticky => "cooperative-sticky",
             Self::Custom(name, _) => name,
         }
+    }
+
+    /// The assignors that each broker has. The default comes first.
+    pub(crate) const BUILT_IN: [Self; 3] = [Self::CooperativeSticky, Self::Range, Self::RoundRobin];
+
+    pub(crate) fn built_in(name: &str) -> Option<Self> {
+        Self::BUILT_IN.into_iter().find(|it| it.name() == name)
     }
 
     /// Returns the index of a member for each partition.

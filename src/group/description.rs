@@ -22,7 +22,7 @@ pub enum GroupState {
     Empty,
     /// Some members still have to give up partitions, or to take them over.
     ///
-    /// They do so when they poll.
+    /// They do so when they poll. Kafka's clients do so after their next heartbeat.
     CompletingRebalance,
     /// Every member has its partitions.
     Stable,

@@ -144,12 +144,14 @@ impl Group {
             .map(Some)
     }
 
-    /// Runs the assignor of the group. Returns `None` if no member in this process has it.
+    /// Runs the assignor of the group. Returns `None` if it is a program's own, and no member in
+    /// this process has it.
     fn choose_targets(&self, members: &Members) -> Result<Option<Targets>> {
         let inboxes = self.inboxes.lock();
         let mut assignors = inboxes.values().flat_map(|inbox| &inbox.assignors);
         let name = members.assignor().map(|name| &**name);
-        let Some(assignor) = assignors.find(|it| Some(it.name()) == name).cloned() else {
+        let own = assignors.find(|it| Some(it.name()) == name).cloned();
+        let Some(assignor) = own.or_else(|| Assignor::built_in(name?)) else {
             return Ok(None);
         };
         drop(inboxes);

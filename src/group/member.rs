@@ -127,6 +127,7 @@ impl Member {
             subscription: options.subscription,
             assignors: names.collect(),
             session_timeout: options.session_timeout,
+            remote: None,
         };
         let inbox = Arc::new(Inbox {
             has_news: AtomicBool::new(true),

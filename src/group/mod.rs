@@ -6,6 +6,7 @@
 //!     Groups      submits commands, and acts on the events that they cause
 //!     Group       a group that is in use here: it runs the assignor, and takes commits
 //!     Member      a member in this process: it times its polls, and hears of its partitions
+//!     RemoteGroup times the members that speak Kafka's protocol
 //!     OffsetLog   keeps the offsets on the disk, if the broker works alone
 //! ```
 //!
@@ -20,6 +21,7 @@ mod assign;
 mod description;
 mod local;
 mod member;
+mod remote;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -43,6 +45,7 @@ use crate::schedule::{Schedule, Work};
 use crate::{ErrorKind, Result};
 use description::describe_members;
 use parking_lot::Mutex;
+use remote::RemoteGroup;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -59,6 +62,9 @@ pub(crate) trait Topics: Send + Sync {
 
     /// The partition of `__consumer_offsets`, if it exists or `create` is set.
     fn offsets_partition(&self, create: bool) -> Result<Option<Partition>>;
+
+    /// The leader epoch in which this broker coordinates remote members. `None` if it does not.
+    fn coordinator_epoch(&self) -> Option<u32>;
 }
 
 /// The groups of a broker.
@@ -79,6 +85,8 @@ pub(crate) struct Groups {
     member_count: AtomicU64,
     /// The groups that consumers in this process use.
     in_use: Mutex<BTreeMap<Arc<str>, Weak<Group>>>,
+    /// The groups with remote members. Entries come and go only under the coordinator's lock.
+    remote: Mutex<BTreeMap<Arc<str>, Arc<RemoteGroup>>>,
     sessions: Mutex<Sessions>,
     transactions: Mutex<TransactionWatch>,
 }
@@ -138,6 +146,7 @@ impl Groups {
             host: OnceLock::new(),
             member_count: AtomicU64::new(0),
             in_use: Mutex::default(),
+            remote: Mutex::default(),
             sessions: Mutex::default(),
             transactions: Mutex::default(),
         })
@@ -224,7 +233,14 @@ impl Groups {
         let effects = self.change(records, |coordinator, facts_of, now| {
             result = coordinator.apply(command, facts_of, now);
         });
-        result.map(|()| effects)
+        match result {
+            Ok(()) => Ok(effects),
+            // Nothing has changed, but the requests that wait for the group were taken off its list.
+            Err(error) => {
+                effects.deliver();
+                Err(error)
+            }
+        }
     }
 
     /// Changes the coordinator of a broker that works alone. In a cluster this does nothing,
@@ -261,13 +277,14 @@ impl Groups {
 
     /// Passes an event on to the members in this process. The caller has the coordinator's lock, so
     /// a member that looks at the coordinator has got all events that belong to its state.
-    fn dispatch(&self, name: Arc<str>, event: Event, effects: &mut Effects) {
+    fn dispatch(self: &Arc<Self>, name: Arc<str>, event: Event, effects: &mut Effects) {
         match event {
             Event::News(_) | Event::Replaced(_) | Event::AssignmentDue => {
                 if let Some(group) = self.find(&name) {
                     group.notify(&event, &mut effects.wakers);
                 }
             }
+            Event::Remote => self.notify_remote(&name, &mut effects.wakers),
             Event::Offset { .. } => {}
             Event::Transaction => self.note_transaction(name, effects),
             _ => effects.events.push((name, event)),
@@ -385,8 +402,18 @@ impl Groups {
         found
     }
 
+    /// The partitions for which a group has offsets, in order.
+    pub(crate) fn committed_partitions(&self, group: &str) -> Vec<TopicPartition> {
+        let coordinator = self.coordinator.lock();
+        let offsets = coordinator.offsets().groups.get(group).into_iter();
+        offsets
+            .flat_map(|it| it.partitions.keys())
+            .cloned()
+            .collect()
+    }
+
     /// The offset that a group has committed. `topic_id` is that of the present topic.
-    fn committed(
+    pub(crate) fn committed(
         &self,
         group: &Arc<str>,
         partition: &TopicPartition,
@@ -406,12 +433,9 @@ impl Groups {
         open: impl Fn(&TopicPartition) -> Result<(u128, Result<Partition>)>,
     ) -> Result<GroupDescription> {
         ensure_group_name(name)?;
-        let coordinator = self.coordinator.lock();
-        let members = coordinator.members(name).cloned();
-        let offsets = coordinator.offsets().groups.get(name);
-        let committed = offsets.into_iter().flat_map(|it| it.partitions.keys());
-        let mut holders: BTreeMap<_, _> = committed.map(|it| (it.clone(), None)).collect();
-        drop(coordinator);
+        let members = self.read_members(name, |members| members.cloned());
+        let committed = self.committed_partitions(name).into_iter();
+        let mut holders: BTreeMap<_, _> = committed.map(|it| (it, None)).collect();
         if members.is_none() && holders.is_empty() {
             bail!(NotFound, "there is no group {name}");
         }
@@ -483,7 +507,7 @@ impl Groups {
     }
 
     /// Acts on the events of the commands that the catalog has applied.
-    pub(crate) fn dispatch_events(&self) {
+    pub(crate) fn dispatch_events(self: &Arc<Self>) {
         let mut effects = Effects::default();
         let mut coordinator = self.coordinator.lock();
         for (group, event) in coordinator.take_events() {
@@ -494,9 +518,27 @@ impl Groups {
     }
 
     /// Lets all members look at the coordinator, because a snapshot has replaced it.
-    pub(crate) fn notify_all(&self) {
+    pub(crate) fn notify_all(self: &Arc<Self>) {
         let mut effects = Effects::default();
         effects.wakers.append(&mut self.transactions.lock().wakers);
+        let coordinator = self.coordinator.lock();
+        let mut remote: Vec<_> = self.remote.lock().keys().cloned().collect();
+        let is_remote = |name: &&Arc<str>| {
+            coordinator
+                .members(name)
+                .is_some_and(|it| it.remote_bytes() > 0)
+        };
+        remote.extend(
+            coordinator
+                .group_names()
+                .into_iter()
+                .filter(is_remote)
+                .cloned(),
+        );
+        for name in &remote {
+            self.notify_remote(name, &mut effects.wakers);
+        }
+        drop(coordinator);
         let groups: Vec<_> = self.in_use.lock().values().cloned().collect();
         for group in groups.iter().filter_map(Weak::upgrade) {
             group.notify_all(&mut effects.wakers);

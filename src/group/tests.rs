@@ -1,5 +1,6 @@
 //! The assignors, checked by tables and against the best possible assignment.
 
+mod mixed;
 mod model;
 
 use super::{Assignor, MemberDescription};

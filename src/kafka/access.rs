@@ -27,7 +27,7 @@ pub struct Access<'a> {
 /// A kind of access. None includes another one.
 ///
 /// A client that may do any of them with a topic can also see that the topic exists, with its
-/// partitions, offsets and settings.
+/// partitions, offsets and settings. Likewise it can see a group, with its members and offsets.
 ///
 /// ```
 /// use annals::kafka::{KafkaOptions, Operation};
@@ -37,11 +37,13 @@ pub struct Access<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Operation {
-    /// Fetch the records of a topic, or see the cluster's settings and disks.
+    /// Fetch the records of a topic, join a group, or see the cluster's settings and disks.
+    ///
+    /// A commit needs this for the group and for the topic.
     Read,
     /// Produce to a topic.
     Write,
-    /// Create, change or delete a topic, delete its records, or manage users.
+    /// Create, change or delete a topic, delete records, groups or offsets, or manage users.
     Administer,
 }
 
@@ -64,6 +66,8 @@ impl Operation {
 pub enum Resource<'a> {
     /// The topic with this name. It may not exist.
     Topic(&'a str),
+    /// The consumer group with this name. It may not exist.
+    Group(&'a str),
     /// The brokers, with their settings, disks and users.
     Cluster,
 }

@@ -7,7 +7,10 @@
 use crate::kafka::call::{Call, Needs, Reply, Session};
 use crate::kafka::memory::Reservation;
 use crate::kafka::wire::{self, *};
-use crate::kafka::{codes, configs, fetch, metadata, produce, replicas, sasl, topics};
+use crate::kafka::{
+    classic, codes, configs, fetch, groups, heartbeats, metadata, offsets, produce, replicas, sasl,
+    topics,
+};
 use crate::{Error, Result};
 use parking_lot::Mutex;
 use std::ops::RangeInclusive;
@@ -75,6 +78,20 @@ const APIS: &[Api] = apis! {
     FindCoordinatorRequest               0..=6  => metadata::find_coordinator,
     DescribeClusterRequest               0..=2  => metadata::describe_cluster,
     DescribeTopicPartitionsRequest       0..=0  => metadata::describe_topic_partitions,
+
+    // Groups and their offsets.
+    JoinGroupRequest                     0..=9  => classic::join_group,
+    SyncGroupRequest                     0..=5  => classic::sync_group,
+    HeartbeatRequest                     0..=4  => classic::heartbeat,
+    LeaveGroupRequest                    0..=5  => classic::leave_group,
+    ConsumerGroupHeartbeatRequest        0..=1  => heartbeats::consumer_group_heartbeat,
+    OffsetCommitRequest                  2..=9  => offsets::offset_commit,
+    OffsetFetchRequest                   1..=9  => offsets::offset_fetch,
+    OffsetDeleteRequest                  0..=0  => offsets::offset_delete,
+    ListGroupsRequest                    0..=5  => groups::list_groups,
+    DescribeGroupsRequest                0..=6  => groups::describe_groups,
+    ConsumerGroupDescribeRequest         0..=1  => groups::consumer_group_describe,
+    DeleteGroupsRequest                  0..=2  => groups::delete_groups,
 
     // Topics and their settings.
     CreateTopicsRequest                  2..=7  => topics::create_topics,
@@ -246,7 +263,7 @@ fn dispatch(session: &Arc<Session>, frame: Bytes, needs: &Arc<Mutex<Needs>>) -> 
     Ok(State::Done(Reply::Send(frame)))
 }
 
-fn decode_and_call<R, F>(call: Call, frame: Bytes, function: fn(Call, R) -> F) -> Result<Work>
+fn decode_and_call<R, F>(mut call: Call, frame: Bytes, function: fn(Call, R) -> F) -> Result<Work>
 where
     R: RequestResponsePair,
     F: Future<Output: Into<Reply<R::Response>>> + Send + 'static,
@@ -257,6 +274,7 @@ where
     if R::API_KEY.value() == PRODUCE {
         wire::limit_produce_entries(body.clone(), version, PRODUCE_ENTRIES_MAX)?;
     }
+    call.client_id = header.client_id.unwrap_or_default();
     let work = function(call, wire::decode(&mut body, version)?);
     let correlation_id = header.correlation_id;
     let encode = move |response| wire::encode_response(&response, version, correlation_id);

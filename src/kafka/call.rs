@@ -4,6 +4,7 @@
 //! Topics are found only through a `Call`, which checks the client's permissions first.
 
 use crate::broker::Broker;
+use crate::coordinator::MemberId;
 use crate::kafka::access::{Access, Operation, Resource};
 use crate::kafka::codes::Answer;
 use crate::kafka::leaders::ClusterView;
@@ -11,13 +12,13 @@ use crate::kafka::memory::{Memory, Reservation};
 use crate::kafka::options::KafkaOptions;
 use crate::kafka::scram::{Challenge, Hash};
 use crate::kafka::users::{USERS_TOPIC, Users};
-use crate::kafka::wire::{Endpoint, Uuid};
+use crate::kafka::wire::{Endpoint, StrBytes, Uuid};
 use crate::partition::Partition;
 use crate::receipt::Receipt;
 use crate::topic::Topic;
 use crate::{Error, Result};
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,6 +37,10 @@ pub(crate) struct Service {
     pub(crate) memory: Arc<Memory>,
     /// Limits how many compressed batches are checked at a time. Each may expand to many megabytes.
     pub(crate) decompression: Arc<Memory>,
+    /// The last leader epoch in which this broker has caught up as the coordinator.
+    pub(crate) caught_up_epoch: Mutex<Option<u32>>,
+    /// The ids with which new classic members were told to join, the newest first.
+    pub(crate) offered_member_ids: Mutex<VecDeque<MemberId>>,
     /// `None`: each client is told the address at which it has arrived.
     advertised: Option<Endpoint>,
     /// By id. It is a cache: an entry may be missing, or belong to a topic that was deleted.
@@ -73,6 +78,8 @@ pub(crate) struct Call {
     pub(crate) session: Arc<Session>,
     /// The version of the request, which is also that of the response.
     pub(crate) version: i16,
+    /// The name that the client gives itself.
+    pub(crate) client_id: StrBytes,
     user: Option<Arc<str>>,
     cluster: ClusterView,
     begun: Instant,
@@ -126,6 +133,8 @@ impl Service {
             decompression: Memory::new(decompressed_bytes),
             advertised: advertised.map_err(|error: Error| error.at("the advertised address"))?,
             options,
+            caught_up_epoch: Mutex::default(),
+            offered_member_ids: Mutex::default(),
             topic_names: Mutex::default(),
             is_closed: AtomicBool::new(false),
         }))
@@ -229,6 +238,7 @@ impl Call {
             cluster: ClusterView::new(&session.service.broker, &session.endpoint)?,
             session: session.clone(),
             version,
+            client_id: StrBytes::default(),
             user,
             begun: Instant::now(),
             needs: needs.clone(),
@@ -292,6 +302,7 @@ impl Call {
         tracing::debug!(%client, user = ?self.user, ?resource, "access was denied");
         Err(match resource {
             Resource::Topic(_) => refusal!(TOPIC_AUTHORIZATION_FAILED, "access was denied"),
+            Resource::Group(_) => refusal!(GROUP_AUTHORIZATION_FAILED, "access was denied"),
             Resource::Cluster => refusal!(CLUSTER_AUTHORIZATION_FAILED, "access was denied"),
         })
     }

@@ -70,7 +70,7 @@ impl ClusterView {
 
     /// The broker to which clients send the requests of groups and transactions.
     pub(crate) fn coordinator(&self) -> Option<i32> {
-        self.leaders.controller.map(|it| self.reachable(it))
+        self.leaders.coordinator().map(|it| self.reachable(it))
     }
 
     /// The given broker if clients can reach it, and otherwise this one.

@@ -188,6 +188,15 @@ fn topic_operations(call: &Call, topic: &Topic) -> i32 {
     operation_bits(call, Resource::Topic(topic.name()), &table)
 }
 
+pub(crate) fn group_operations(call: &Call, name: &str) -> i32 {
+    use acl::*;
+    let table: [(_, &[u8]); 2] = [
+        (Operation::Read, &[READ]),
+        (Operation::Administer, &[DELETE, ALTER_CONFIGS]),
+    ];
+    operation_bits(call, Resource::Group(name), &table)
+}
+
 fn cluster_operations(call: &Call) -> i32 {
     use acl::*;
     let administer: &[u8] = &[CREATE, ALTER, ALTER_CONFIGS, CLUSTER_ACTION];

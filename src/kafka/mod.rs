@@ -17,8 +17,10 @@
 //     server        the listener and the threads
 //     connection    one socket: frames in, frames out, and their timeouts
 //     apis          the table of API keys, and a request on its way to a response
+//     groups  offsets  heartbeats  classic
 //     produce  fetch  metadata  topics  replicas  configs  sasl
 //                   one `async fn` for each API. They know no socket and need no runtime
+//     coordination  the way of such a function to the coordinator of the groups
 //     call          what such a function can use: the broker, the client, permissions, a timeout
 //     leaders  options  users  access  tls  memory
 //     scram  codes  wire
@@ -32,12 +34,17 @@ mod codes;
 mod access;
 mod apis;
 mod call;
+mod classic;
 mod configs;
 mod connection;
+mod coordination;
 mod fetch;
+mod groups;
+mod heartbeats;
 mod leaders;
 mod memory;
 mod metadata;
+mod offsets;
 mod options;
 mod produce;
 mod replicas;

@@ -54,6 +54,27 @@ pub(crate) fn decode<M: KafkaMessage>(decoder: &mut Decoder, version: i16) -> Re
         .map_err(|error| malformed(error).at(format_args!("{} version {version}", M::NAME)))
 }
 
+/// Decodes a message that a consumer has put into the bytes of another one, after its version.
+///
+/// Later versions only add fields at the end, so they are read as the last known one.
+pub(crate) fn decode_embedded<M: KafkaMessage>(bytes: Bytes) -> Option<M> {
+    let mut decoder = decoder(bytes).ok()?;
+    let version = decoder.read_i16().ok()?;
+    decode(
+        &mut decoder,
+        version.min(M::SUPPORTED_VERSIONS.max().value()),
+    )
+    .ok()
+}
+
+/// The opposite of [`decode_embedded`]. It writes version 0, which each client can read.
+pub(crate) fn encode_embedded<M: KafkaMessage>(message: &M) -> Result<Bytes> {
+    let mut bytes = BytesMut::zeroed(size_of::<i16>());
+    let encoded = message.encode_into(&mut bytes, ApiVersion::new(0));
+    encoded.map_err(|error| error!(InvalidInput, "{} cannot be encoded: {error}", M::NAME))?;
+    Ok(bytes.freeze())
+}
+
 /// The API key and the version at the start of a request, and its correlation id.
 ///
 /// These are in the same place in all versions of the header.

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Usage: client.py HOST:PORT
 
-The producer, an assigned consumer and the admin client of kafka-python, with each codec."""
+The producer, an assigned consumer, a group and the admin client of kafka-python, with each codec."""
 import sys
 import time
 
@@ -33,6 +33,12 @@ assert consumer.end_offsets([orders]) == {orders: 1000}
 stamp = received[700].timestamp
 first = next(record.offset for record in received if record.timestamp >= stamp)
 assert consumer.offsets_for_times({orders: stamp})[orders].offset == first
+
+member = KafkaConsumer("orders", bootstrap_servers=servers, group_id="billing", auto_offset_reset="earliest", consumer_timeout_ms=30_000)
+assert [next(member).key for _ in sent] == [key for key, _, _ in sent]
+member.commit()
+assert member.committed(orders) == 1000
+member.close()
 
 assert admin.delete_records({orders: 300})[orders]["low_watermark"] == 300
 assert consumer.beginning_offsets([orders]) == {orders: 300}

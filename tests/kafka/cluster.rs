@@ -1,6 +1,7 @@
 //! Three brokers, each with a server.
 
 use crate::client::*;
+use crate::groups::{self, Classic, committed};
 use crate::{admin, wait_for};
 use annals::cluster::{Cluster, Inbox, Lane, MemoryNetwork, Transport};
 use annals::disk::SimDisk;
@@ -254,4 +255,71 @@ fn a_broker_that_restarts_without_a_server_gets_no_clients() {
         &three.disks[1].after_kill(),
     );
     wait_for("the withdrawal", || (broker_count() == 1).then_some(()));
+}
+
+impl Three {
+    /// The one broker that takes the requests of groups, apart from one that is cut off.
+    fn coordinator(&self) -> i32 {
+        let numbers =
+            (1..=self.servers.len() as i32).filter(|it| *it as u32 != self.cut_off.load(SeqCst));
+        wait_for("all brokers to agree on a coordinator", || {
+            let find = |asked| {
+                self.client(asked)
+                    .call(3, FindCoordinatorRequest::default())
+                    .node_id
+            };
+            let named = find(numbers.clone().next()?);
+            let agrees = |number| {
+                let code = committed(&mut self.client(number)).err();
+                find(number) == named && code == (number != named).then_some(16)
+            };
+            (numbers.clone().any(|it| it == named) && numbers.clone().all(agrees)).then_some(named)
+        })
+    }
+}
+
+#[test]
+fn one_broker_coordinates_even_if_some_run_no_server() {
+    Three::start(2).coordinator();
+}
+
+#[test]
+fn a_mixed_group_goes_on_at_the_next_coordinator_without_a_round() {
+    let three = Three::start(3);
+    let old = three.coordinator();
+    let mut remote = Classic::new(three.servers[old as usize - 1].address()).alone(&[0, 1, 2]);
+    // This member runs on another broker than the coordinator.
+    let mut consumer = groups::local(&three.brokers[old as usize % 3]).unwrap();
+    remote.await_round();
+    remote.join(&[]);
+    let share = remote.sync().unwrap();
+    let mut all = wait_for("the other partitions", || {
+        Some(groups::polled(&mut consumer))
+            .filter(|it| !it.is_empty() && it.len() + share.len() == 3)
+    });
+    all.extend(&share);
+    all.sort_unstable();
+    assert_eq!(all, [0, 1, 2]);
+    assert_eq!(remote.commit(share[0], 41), 0);
+
+    three.cut_off.store(old as u32, SeqCst);
+    assert_eq!(remote.commit(share[0], 1), 16, "it cannot reach a majority");
+    remote.client = three.client(three.coordinator());
+    assert_eq!(remote.heartbeat(), 0);
+    assert!(
+        committed(&mut remote.client)
+            .unwrap()
+            .contains(&(share[0], 41))
+    );
+    assert_eq!(remote.commit(share[0], 42), 0);
+
+    // The commit that was stuck in the old coordinator must not take the offset back.
+    three.cut_off.store(0, SeqCst);
+    let returned = &three.brokers[old as usize - 1];
+    returned
+        .reset_group_offsets("after", [(("orders", 0), 0)])
+        .unwrap();
+    let group = returned.describe_group("billing").unwrap();
+    let found = group.partitions[share[0] as usize].committed.as_ref();
+    assert_eq!(found.map(|it| it.offset), Some(42));
 }

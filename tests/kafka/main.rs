@@ -1,4 +1,4 @@
-//! The Kafka server, through sockets: records, administration, security, and hostile clients.
+//! The Kafka server, through sockets: records, groups, administration, security, and hostile clients.
 //!
 //! Real clients are in `tests/interop`.
 #![allow(unreachable_pub, reason = "nothing outside can use a test")]
@@ -10,6 +10,7 @@ mod admin;
 #[cfg(feature = "cluster")]
 mod cluster;
 mod frames;
+mod groups;
 mod records;
 mod security;
 mod versions;

@@ -3,7 +3,7 @@
 //! A response with a field that its version lacks cannot be encoded, and closes the connection.
 
 use crate::client::*;
-use crate::{Fixture, admin};
+use crate::{Fixture, admin, groups};
 use kafka_wire::*;
 use std::collections::BTreeMap;
 
@@ -121,6 +121,64 @@ fn each_advertised_version_is_answered() {
             transactional_id: None
         })
     });
+    tour.visit(|_, name| groups::commit_request(name, 0, 0));
+    tour.visit(|version, name| {
+        let mut request = groups::join_request("range", &[]);
+        request.group_id = format!("{name} {version}").into();
+        request.session_timeout_ms = if name == "orders" { 600_000 } else { 0 };
+        request.group_instance_id = (version >= 5).then(|| "one".into());
+        request
+    });
+    tour.visit(|version, name| {
+        let mut request = groups::first_heartbeat(if name == "orders" { "a" } else { "\n" });
+        request.subscribed_topic_regex = (version >= 1).then(|| "x".into());
+        request
+    });
+    tour.visit(|version, name| {
+        let group = message!(offset_fetch_request::OffsetFetchRequestGroup {
+            group_id: "billing".into(),
+            topics: None
+        });
+        let topic = message!(offset_fetch_request::OffsetFetchRequestTopic {
+            name: name.into(),
+            partition_indexes: vec![0]
+        });
+        match version {
+            ..8 => message!(OffsetFetchRequest {
+                group_id: "billing".into(),
+                topics: Some(vec![topic])
+            }),
+            8.. => message!(OffsetFetchRequest {
+                groups: vec![group]
+            }),
+        }
+    });
+    tour.visit(|_, name| groups::delete_offset(name, 0));
+    let group_names = || {
+        ["billing", "orders 9", "missing", ""]
+            .map(Into::into)
+            .to_vec()
+    };
+    tour.visit(|version, _| {
+        message!(DescribeGroupsRequest {
+            groups: group_names(),
+            include_authorized_operations: version >= 3
+        })
+    });
+    tour.visit(|_, _| {
+        message!(ConsumerGroupDescribeRequest {
+            group_ids: group_names()
+        })
+    });
+    tour.visit(|_, _| {
+        message!(DeleteGroupsRequest {
+            groups_names: group_names()
+        })
+    });
+    tour.visit_default::<ListGroupsRequest>();
+    tour.visit_default::<SyncGroupRequest>();
+    tour.visit_default::<HeartbeatRequest>();
+    tour.visit_default::<LeaveGroupRequest>();
     tour.visit_default::<ApiVersionsRequest>();
     tour.visit_default::<DescribeProducersRequest>();
     tour.visit_default::<DescribeClusterRequest>();

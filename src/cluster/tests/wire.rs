@@ -31,6 +31,7 @@ fn commands() -> Vec<Command> {
         subscription: Default::default(),
         assignors: vec!["range".into()],
         session_timeout: std::time::Duration::MAX,
+        remote: None,
     };
     let entry = CommitEntry {
         partition: partition.clone(),

@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(60);
 const SESSION: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Default)]
-struct TopicList(Arc<Mutex<BTreeMap<Arc<str>, TopicFacts>>>);
+pub(super) struct TopicList(pub(super) Arc<Mutex<BTreeMap<Arc<str>, TopicFacts>>>);
 
 impl Topics for TopicList {
     fn facts(&self, name: &str) -> Option<TopicFacts> {
@@ -33,6 +33,10 @@ impl Topics for TopicList {
 
     fn offsets_partition(&self, _: bool) -> Result<Option<Partition>> {
         Ok(None)
+    }
+
+    fn coordinator_epoch(&self) -> Option<u32> {
+        Some(0)
     }
 }
 

@@ -52,6 +52,8 @@ struct User {
     read: Vec<String>,
     write: Vec<String>,
     administer: Vec<String>,
+    /// The user may join these groups, commit for them, and delete them.
+    groups: Vec<String>,
 }
 
 /// The address to listen at, if the file has one, and the options of the server.
@@ -171,7 +173,7 @@ impl Limits {
 
 impl User {
     fn check(&self) -> Result<(), String> {
-        let names = [&self.read, &self.write, &self.administer];
+        let names = [&self.read, &self.write, &self.administer, &self.groups];
         let mut names = names.into_iter().flatten().peekable();
         if !self.admin && names.peek().is_none() {
             return Err("the user may do nothing: add read, write, administer or admin".into());
@@ -199,6 +201,7 @@ impl User {
             (Operation::Read, Resource::Topic(name)) => (&self.read, name),
             (Operation::Write, Resource::Topic(name)) => (&self.write, name),
             (Operation::Administer, Resource::Topic(name)) => (&self.administer, name),
+            (_, Resource::Group(name)) => (&self.groups, name),
             _ => return false,
         };
         patterns.iter().any(|it| match it.strip_suffix('*') {
