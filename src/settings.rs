@@ -3,7 +3,8 @@
 //!
 //! To add a setting, add a field to [`TopicOptions`] or [`Retention`]. The code that has to know
 //! all settings destructures these types without `..`, so the compiler names each place to change.
-//! That includes the tool, by way of [`FlatOptions`].
+//! That includes the tool, by way of [`FlatOptions`]. The compiler cannot name the console's list
+//! of labels in `http/page/topics.js`.
 
 use crate::Result;
 use crate::error::Reason;
@@ -256,7 +257,8 @@ impl TopicOptions {
     /// If `segment_bytes_max` is not set, the broker's `disk_bytes_max` can lower this further.
     pub fn roll_bytes(&self) -> u64 {
         // Only whole segments are deleted, so they have to be small relative to the retention.
-        let quarter = self.retention.bytes().map_or(u64::MAX, |bytes| bytes / 4);
+        let Retention { age: _, bytes } = self.retention;
+        let quarter = bytes.map_or(u64::MAX, |bytes| bytes / 4);
         let derived = quarter.clamp(DERIVED_SEGMENT_BYTES_MIN, DEFAULT_SEGMENT_BYTES);
         self.segment_bytes_max.unwrap_or(derived)
     }

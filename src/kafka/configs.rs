@@ -17,7 +17,7 @@ use crate::kafka::wire::{
     incremental_alter_configs_response,
 };
 use crate::record::TimestampSource;
-use crate::settings::{FlatOptions, TopicOptions};
+use crate::settings::{FlatOptions, Retention, TopicOptions};
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -258,23 +258,27 @@ fn show_age(age: Duration) -> String {
 
 impl TopicConfig {
     pub(crate) fn of(options: TopicOptions) -> Self {
+        // A new rule needs a row in the table above, or Kafka's clients cannot see or change it.
+        let Retention { age: _, bytes: _ } = options.retention;
         let flat = FlatOptions::from(options);
         let compacts = flat.tombstone_age.is_some();
         Self {
             flat,
             tombstone_age: flat.tombstone_age.unwrap_or(DEFAULT_TOMBSTONE_AGE),
             compacts,
-            deletes: !compacts || flat.retention_age.is_some() || flat.retention_bytes.is_some(),
+            deletes: !compacts || options.retention != Retention::Forever,
         }
     }
 
     fn options(&self) -> TopicOptions {
         let mut flat = self.flat;
         flat.tombstone_age = self.compacts.then_some(self.tombstone_age);
-        if !self.deletes {
-            (flat.retention_age, flat.retention_bytes) = (None, None);
+        let options = TopicOptions::from(flat);
+        if self.deletes {
+            options
+        } else {
+            options.retention(Retention::Forever)
         }
-        flat.into()
     }
 
     pub(crate) fn to_options(self) -> Answer<TopicOptions> {
