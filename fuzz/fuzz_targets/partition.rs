@@ -370,8 +370,8 @@ fn change(
     let (Some(durable), before) = (&sample.durable, disk.after_kill()) else {
         return;
     };
-    let options = options().settings(settings().compaction(BY_KEY));
-    let Some(log) = unless_damaged(options.open_in(disk.root())) else {
+    let compacting = options().settings(settings().compaction(BY_KEY));
+    let Some(log) = unless_damaged(compacting.open_in(disk.root())) else {
         return;
     };
     let removed = log.recovery_report().unwrap().removed_files;
