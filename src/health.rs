@@ -134,7 +134,7 @@ pub enum Activity {
     Compaction,
     /// Removing files that are no longer needed.
     Deletion,
-    /// Storing committed offsets.
+    /// Storing committed offsets, or ending a transaction.
     Commit,
     /// Opening a topic or partition for a group or the disk limit.
     Open,

@@ -9,7 +9,7 @@ use super::changed;
 use super::snapshot::Snapshot;
 use crate::Result;
 use crate::broker::{TRANSACTIONS_TOPIC, decode_transaction};
-use crate::coordinator::{Status, Transaction};
+use crate::coordinator::{Status, TransactionState};
 use crate::disk::Directory;
 use crate::group::OFFSETS_TOPIC;
 use crate::record::{Outcome, TopicPartition};
@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The state of each transactional id.
-type States = BTreeMap<Arc<str>, Transaction>;
+type States = BTreeMap<Arc<str>, TransactionState>;
 
 /// What is known of the transactions. It is empty for a broker that has none.
 #[derive(Default)]
@@ -25,8 +25,8 @@ pub(super) struct Moment {
     /// Where each partition ended shortly before the moment. What lies below needs no check.
     floors: BTreeMap<TopicPartition, u64>,
     /// By producer id: its state before the floors were noted, and at the moment.
-    before: BTreeMap<i64, Transaction>,
-    producers: BTreeMap<i64, Transaction>,
+    before: BTreeMap<i64, TransactionState>,
+    producers: BTreeMap<i64, TransactionState>,
     /// Those of the transactions' log and of the committed offsets.
     snapshots: BTreeMap<TopicPartition, Snapshot>,
 }
@@ -74,7 +74,7 @@ impl Moment {
         log.read(&log_id, first.end(), |_, record| {
             record_count += 1;
             let (id, state) = decode_transaction(&record)?;
-            let key = state.as_ref().map(Transaction::key);
+            let key = state.as_ref().map(TransactionState::key);
             let (producer_id, is_unfinished) = match &state {
                 Some(state) => (Some(state.producer.id), state.is_unfinished()),
                 None => (None, false),
@@ -167,14 +167,18 @@ impl Moment {
     }
 }
 
-fn replace(states: &mut States, id: Arc<str>, state: Option<Transaction>) -> Option<Transaction> {
+fn replace(
+    states: &mut States,
+    id: Arc<str>,
+    state: Option<TransactionState>,
+) -> Option<TransactionState> {
     match state {
         Some(state) => states.insert(id, state),
         None => states.remove(&id),
     }
 }
 
-fn by_producer(states: States) -> BTreeMap<i64, Transaction> {
+fn by_producer(states: States) -> BTreeMap<i64, TransactionState> {
     let states = states.into_values();
     states.map(|state| (state.producer.id, state)).collect()
 }

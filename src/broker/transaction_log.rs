@@ -3,7 +3,7 @@
 //! Each change of a transactional id appends its whole state. The coordinator applies a change
 //! before it is stored, so whoever acts on a state first waits for [`TransactionLog::store`].
 
-use crate::coordinator::{Transaction, Transactions};
+use crate::coordinator::{TransactionState, Transactions};
 use crate::group::Groups;
 use crate::partition::Partition;
 use crate::receipt::{Appended, Durability, Receipt};
@@ -105,7 +105,7 @@ pub(crate) fn read_transactions(partition: &Partition) -> Result<Transactions> {
     Ok(transactions)
 }
 
-fn encode(transaction: &Transaction) -> Vec<u8> {
+fn encode(transaction: &TransactionState) -> Vec<u8> {
     let mut value = vec![VERSION];
     ciborium::into_writer(transaction, &mut value).expect("a vector takes all bytes");
     value
@@ -117,7 +117,7 @@ fn encode(transaction: &Transaction) -> Vec<u8> {
 /// `Unsupported` for a later version, and `Corrupt` if the record has another form.
 pub(crate) fn decode_transaction(
     record: &RecordRef<'_>,
-) -> Result<(Arc<str>, Option<Transaction>)> {
+) -> Result<(Arc<str>, Option<TransactionState>)> {
     let refuse = |kind, problem: &str| {
         let offset = record.offset();
         Error::new(

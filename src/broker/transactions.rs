@@ -21,8 +21,8 @@
 use super::transaction_log::{TRANSACTIONS_TOPIC, TransactionLog};
 use super::{Broker, Inner};
 use crate::coordinator::{
-    Init, Origin, ProducerEpoch, Status, Transaction, TransactionAction, TransactionCommand,
-    TransactionKey, TransactionTimers, Transactions, replaced_producer,
+    Init, Origin, ProducerEpoch, Status, TransactionAction, TransactionCommand, TransactionKey,
+    TransactionState, TransactionTimers, Transactions, replaced_producer,
 };
 use crate::error::{Reason, unless};
 use crate::health::Activity;
@@ -133,7 +133,7 @@ impl Broker {
         let local = &self.inner.transactions;
         local.is_unread.store(true, Ordering::Release);
         let is_abandoned =
-            |it: &Transaction| it.status != Status::Open || it.origin == Origin::Broker;
+            |it: &TransactionState| it.status != Status::Open || it.origin == Origin::Broker;
         // After an error, the timers try again and report it.
         let abandoned = self.read_transactions(|all| {
             let abandoned = all.unfinished().filter(|(_, it)| is_abandoned(it));
@@ -290,7 +290,7 @@ impl Broker {
             // The holder may have changed since the refusal, and then it must not be disturbed.
             let unfinished = self.read_transactions(|all| {
                 let found = all.get(id).filter(|it| it.yields_to(current));
-                found.map(Transaction::key)
+                found.map(TransactionState::key)
             })?;
             if let Some(key) = unfinished {
                 self.abort_or_finish(id, key).await?;
@@ -387,7 +387,7 @@ impl Broker {
 
     /// Appends all markers before it waits for one, so that they share a sync. A partition that
     /// fails does not hold up the others.
-    async fn write_markers(&self, transaction: &Transaction, marker: Marker) -> Result<()> {
+    async fn write_markers(&self, transaction: &TransactionState, marker: Marker) -> Result<()> {
         let batch = SealedBatch::marker(marker, self.clock().timestamp());
         let mut result = Ok(());
         let mut receipts = Vec::new();

@@ -33,8 +33,8 @@ pub(crate) use members::{remote::to_wire_epoch, rounds::Phase};
 pub use offsets::CommittedOffset;
 pub(crate) use offsets::{Committed, GroupOffsets, METADATA_LEN_MAX, Millis, Offsets, to_millis};
 pub(crate) use transactions::{
-    Init, Origin, ProducerEpoch, Status, Transaction, TransactionAction, TransactionCommand,
-    TransactionKey, TransactionTimers, Transactions, replaced_producer,
+    Init, Origin, ProducerEpoch, Status, TransactionAction, TransactionCommand, TransactionKey,
+    TransactionState, TransactionTimers, Transactions, replaced_producer,
 };
 #[cfg(feature = "kafka")]
 pub(crate) use {command::Pattern, members::Member, members::rounds::rebalancing};
@@ -256,6 +256,9 @@ impl Coordinator {
 
     fn commit(&mut self, commit: &Commit, facts_of: FactsOf<'_>, now: Millis) -> Result<()> {
         let group = &commit.group;
+        if commit.member.is_none() {
+            self.ensure_no_members(group)?;
+        }
         for entry in self.accepted_entries(commit, facts_of)? {
             self.offsets
                 .insert(group, entry.partition, entry.committed, &mut self.events);
@@ -264,13 +267,10 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Checks a commit, and returns the entries that count.
+    /// Checks the entries of a commit, and returns those that count.
     fn accepted_entries(&self, commit: &Commit, facts_of: FactsOf<'_>) -> Result<Vec<CommitEntry>> {
         let group = &commit.group;
         ensure_group_name(group)?;
-        if commit.member.is_none() {
-            self.ensure_no_members(group)?;
-        }
         if matches!(commit.kind, CommitKind::Remote { .. })
             && self.offsets.groups.len() >= GROUPS_MAX
             && !self.offsets.groups.contains_key(group)

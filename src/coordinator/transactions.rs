@@ -31,7 +31,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const IDS_MAX: usize = 100_000;
 /// This many are forgotten at once at the limit, because finding the oldest visits all of them.
 const EVICTED_COUNT: usize = IDS_MAX / 10;
-/// Limits the partitions and offsets of one transaction, as [`Transaction::len`] counts them.
+/// Limits the partitions and offsets of one transaction, as [`TransactionState::len`] counts them.
 const TRANSACTION_LEN_MAX: usize = 4 << 20;
 /// A marker has 31 bits for the number of its transaction.
 const NUMBER_MAX: u32 = i32::MAX as u32;
@@ -113,7 +113,7 @@ pub(crate) struct Init {
 
 /// A transactional id: its producer, and its present or last transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Transaction {
+pub(crate) struct TransactionState {
     pub(crate) producer: ProducerEpoch,
     /// What the producer had before its epoch was raised. It can still get a new epoch with this.
     previous: Option<ProducerEpoch>,
@@ -135,12 +135,12 @@ pub(crate) struct Transaction {
 /// All transactional ids.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Transactions {
-    by_id: BTreeMap<Arc<str>, Transaction>,
+    by_id: BTreeMap<Arc<str>, TransactionState>,
     /// The ids whose transactions are open or ending.
     unfinished: BTreeSet<Arc<str>>,
 }
 
-impl Transaction {
+impl TransactionState {
     fn new(init: &Init) -> Self {
         Self {
             producer: ProducerEpoch {
@@ -293,21 +293,24 @@ impl Transaction {
 }
 
 impl Transactions {
-    pub(crate) fn get(&self, id: &str) -> Option<&Transaction> {
+    pub(crate) fn get(&self, id: &str) -> Option<&TransactionState> {
         self.by_id.get(id)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Arc<str>, &Transaction)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Arc<str>, &TransactionState)> {
         self.by_id.iter()
     }
 
-    pub(crate) fn unfinished(&self) -> impl Iterator<Item = (&Arc<str>, &Transaction)> {
+    pub(crate) fn unfinished(&self) -> impl Iterator<Item = (&Arc<str>, &TransactionState)> {
         self.unfinished.iter().map(|id| (id, &self.by_id[id]))
     }
 
     /// Sets the state of an id. `None` forgets the id.
-    pub(crate) fn set(&mut self, id: Arc<str>, transaction: Option<Transaction>) {
-        if transaction.as_ref().is_some_and(Transaction::is_unfinished) {
+    pub(crate) fn set(&mut self, id: Arc<str>, transaction: Option<TransactionState>) {
+        if transaction
+            .as_ref()
+            .is_some_and(TransactionState::is_unfinished)
+        {
             self.unfinished.insert(id.clone());
         } else {
             self.unfinished.remove(&id);
@@ -342,7 +345,7 @@ impl Transactions {
         Ok(transaction.number)
     }
 
-    fn held_by(&self, id: &str, producer: ProducerEpoch) -> Result<&Transaction> {
+    fn held_by(&self, id: &str, producer: ProducerEpoch) -> Result<&TransactionState> {
         let transaction = self.get(id).ok_or_else(|| unknown_producer(producer))?;
         transaction.ensure_held_by(producer).map(|()| transaction)
     }
@@ -405,7 +408,7 @@ impl Coordinator {
         time: Millis,
         facts_of: FactsOf<'_>,
         now: Millis,
-    ) -> Result<Option<Transaction>> {
+    ) -> Result<Option<TransactionState>> {
         let old = self.transactions.get(id);
         let named = |key: &TransactionKey| old.filter(|it| it.key() == *key).cloned();
         let mut new;
@@ -414,7 +417,7 @@ impl Coordinator {
                 ensure_valid(id, init)?;
                 let Some(old) = old else {
                     self.make_room_for_id()?;
-                    return Ok(Some(Transaction::new(init)));
+                    return Ok(Some(TransactionState::new(init)));
                 };
                 new = old.clone();
                 new.init(init)?;
@@ -427,6 +430,10 @@ impl Coordinator {
             TransactionAction::AddOffsets(producer, commit) => {
                 new = self.transactions.held_by(id, *producer)?.clone();
                 new.ensure_open()?;
+                // Kafka's clients could not always name their member here, and still need not.
+                if commit.member.is_none() && new.origin == Origin::Broker {
+                    self.ensure_no_members(&commit.group)?;
+                }
                 for entry in self.accepted_entries(commit, facts_of)? {
                     let offsets = new.offsets.entry(commit.group.clone()).or_default();
                     offsets.insert(entry.partition, entry.committed);
@@ -464,7 +471,12 @@ impl Coordinator {
         Ok(Some(new))
     }
 
-    fn publish_offsets(&mut self, transaction: Transaction, facts_of: FactsOf<'_>, now: Millis) {
+    fn publish_offsets(
+        &mut self,
+        transaction: TransactionState,
+        facts_of: FactsOf<'_>,
+        now: Millis,
+    ) {
         for (group, offsets) in transaction.offsets {
             for (partition, committed) in offsets {
                 // A new topic of the same name has offsets of its own. If there are no facts, the
@@ -498,7 +510,7 @@ impl Coordinator {
         Ok(())
     }
 
-    fn set_transaction(&mut self, id: Arc<str>, transaction: Option<Transaction>) {
+    fn set_transaction(&mut self, id: Arc<str>, transaction: Option<TransactionState>) {
         self.transactions.set(id.clone(), transaction);
         self.events.push((id, Event::Transaction));
     }
@@ -562,7 +574,7 @@ pub(crate) struct TransactionTimers {
 
 impl TransactionTimers {
     /// Starts the timer of a transaction that is in a new status.
-    pub(crate) fn watch(&mut self, id: &Arc<str>, transaction: &Transaction, now: Duration) {
+    pub(crate) fn watch(&mut self, id: &Arc<str>, transaction: &TransactionState, now: Duration) {
         let (key, status) = (transaction.key(), transaction.status);
         let running = self.deadlines.get(id);
         if running.is_some_and(|it| (it.0, it.1) == (key, status)) {

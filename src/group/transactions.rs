@@ -26,7 +26,16 @@ impl Groups {
         self: &Arc<Self>,
         command: TransactionCommand,
     ) -> Result<Receipt<()>> {
-        let command = Command::Transaction(command);
+        self.submit_for_receipt(Command::Transaction(command))
+    }
+
+    /// A receipt that is done when this broker knows all changes that were acknowledged before.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn barrier(self: &Arc<Self>) -> Result<Receipt<()>> {
+        self.submit_for_receipt(Command::Barrier)
+    }
+
+    fn submit_for_receipt(self: &Arc<Self>, command: Command) -> Result<Receipt<()>> {
         if let Some(replication) = self.replication.get() {
             let waiting = Arc::<Waiting>::default();
             replication.submit(command.into(), waiting.clone())?;

@@ -37,11 +37,11 @@ pub struct Access<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Operation {
-    /// Fetch the records of a topic, join a group, or see the cluster's settings and disks.
+    /// Fetch from a topic, join a group, or see the cluster's settings and disks.
     ///
     /// A commit needs this for the group and for the topic.
     Read,
-    /// Produce to a topic.
+    /// Produce to a topic, or use a transactional id.
     Write,
     /// Create, change or delete a topic, delete records, groups or offsets, or manage users.
     Administer,
@@ -68,6 +68,8 @@ pub enum Resource<'a> {
     Topic(&'a str),
     /// The consumer group with this name. It may not exist.
     Group(&'a str),
+    /// The transactions of the producer with this id.
+    TransactionalId(&'a str),
     /// The brokers, with their settings, disks and users.
     Cluster,
 }

@@ -9,7 +9,7 @@ use crate::kafka::memory::Reservation;
 use crate::kafka::wire::{self, *};
 use crate::kafka::{
     classic, codes, configs, fetch, groups, heartbeats, metadata, offsets, produce, replicas, sasl,
-    topics,
+    topics, transactions,
 };
 use crate::{Error, Result};
 use parking_lot::Mutex;
@@ -92,6 +92,14 @@ const APIS: &[Api] = apis! {
     DescribeGroupsRequest                0..=6  => groups::describe_groups,
     ConsumerGroupDescribeRequest         0..=1  => groups::consumer_group_describe,
     DeleteGroupsRequest                  0..=2  => groups::delete_groups,
+
+    // Transactions. Later versions belong to KIP-890, or are for requests between brokers.
+    AddPartitionsToTxnRequest            0..=3  => transactions::add_partitions_to_txn,
+    AddOffsetsToTxnRequest               0..=4  => transactions::add_offsets_to_txn,
+    TxnOffsetCommitRequest               0..=4  => transactions::txn_offset_commit,
+    EndTxnRequest                        0..=4  => transactions::end_txn,
+    DescribeTransactionsRequest          0..=0  => transactions::describe_transactions,
+    ListTransactionsRequest              0..=2  => transactions::list_transactions,
 
     // Topics and their settings.
     CreateTopicsRequest                  2..=7  => topics::create_topics,

@@ -303,6 +303,9 @@ impl Call {
         Err(match resource {
             Resource::Topic(_) => refusal!(TOPIC_AUTHORIZATION_FAILED, "access was denied"),
             Resource::Group(_) => refusal!(GROUP_AUTHORIZATION_FAILED, "access was denied"),
+            Resource::TransactionalId(_) => {
+                refusal!(TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "access was denied")
+            }
             Resource::Cluster => refusal!(CLUSTER_AUTHORIZATION_FAILED, "access was denied"),
         })
     }

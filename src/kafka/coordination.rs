@@ -1,4 +1,4 @@
-//! The way of a request to the coordinator of the groups.
+//! The way of a request to the coordinator of groups and transactions.
 //!
 //! Each broker of a cluster has a copy of the coordinator, but only one takes these requests,
 //! because it has to time the members. The others send the client to look for it.
@@ -13,7 +13,7 @@ use crate::record::TopicPartition;
 use crate::{Error, ErrorKind};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::task::Waker;
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 /// How often a waiting request checks that this broker still coordinates.
@@ -64,6 +64,16 @@ impl<'a> Coordination<'a> {
         let receipt = self.groups.submit_remote(command, records, self.epoch);
         let finish = |waker: &Waker| receipt.finish(Some(waker)).transpose();
         self.wait(finish).await?.map_err(to_refusal)
+    }
+
+    /// Runs `work` until it is done, or this broker no longer coordinates.
+    pub(crate) async fn run<T>(&self, work: impl Future<Output = crate::Result<T>>) -> Answer<T> {
+        let mut work = std::pin::pin!(work);
+        let poll = |waker: &Waker| match work.as_mut().poll(&mut Context::from_waker(waker)) {
+            Poll::Ready(result) => Some(result),
+            Poll::Pending => None,
+        };
+        self.wait(poll).await?.map_err(to_refusal)
     }
 
     /// Waits until `poll` has a result, or this broker no longer coordinates.

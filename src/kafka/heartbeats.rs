@@ -256,8 +256,8 @@ fn change_profile(call: &Call, request: &Request, profile: &mut Profile) -> Answ
     Ok(())
 }
 
-/// A pattern has to match the whole name of a topic.
-fn compile(pattern: &str) -> Answer<Regex> {
+/// A pattern has to match a whole name.
+pub(crate) fn compile(pattern: &str) -> Answer<Regex> {
     let build = |text: &str| {
         RegexBuilder::new(text)
             .size_limit(PATTERN_BYTES_MAX)

@@ -17,7 +17,7 @@
 //     server        the listener and the threads
 //     connection    one socket: frames in, frames out, and their timeouts
 //     apis          the table of API keys, and a request on its way to a response
-//     groups  offsets  heartbeats  classic
+//     transactions  groups  offsets  heartbeats  classic
 //     produce  fetch  metadata  topics  replicas  configs  sasl
 //                   one `async fn` for each API. They know no socket and need no runtime
 //     coordination  the way of such a function to the coordinator of the groups
@@ -53,6 +53,7 @@ mod scram;
 mod server;
 mod tls;
 mod topics;
+mod transactions;
 mod users;
 
 pub use access::{Access, Operation, Resource};

@@ -114,7 +114,7 @@ pub(crate) fn prepare_entry(
     Ok((entry, before))
 }
 
-fn find_partition(call: &Call, topic: &Topic, number: i32) -> Answer<TopicPartition> {
+pub(crate) fn find_partition(call: &Call, topic: &Topic, number: i32) -> Answer<TopicPartition> {
     let (partition, _) = call.cluster().find(topic, number)?;
     let topic = topic.name().into();
     Ok(TopicPartition { topic, partition })
@@ -151,15 +151,27 @@ async fn commit(
 /// A client that repeats a partition gets it once, so that it cannot inflate the response.
 type Wanted = Option<BTreeMap<StrBytes, BTreeSet<i32>>>;
 
+/// Whether a client takes an offset that an unfinished transaction may still replace.
+#[derive(Clone, Copy, PartialEq)]
+enum Stability {
+    Any,
+    Required,
+}
+
 pub(crate) async fn offset_fetch(call: Call, request: OffsetFetchRequest) -> OffsetFetchResponse {
     let mut response = OffsetFetchResponse::default();
+    let stability = if request.require_stable {
+        Stability::Required
+    } else {
+        Stability::Any
+    };
     // From version 8 on, a request names several groups.
     let mut seen = BTreeSet::new();
     for group in request.groups {
         if seen.insert(group.group_id.clone()) {
             let topics = group.topics.map(|it| it.into_iter());
             let wanted = topics.map(|all| merge(all.map(|it| (it.name, it.partition_indexes))));
-            let fetched = fetch_group(&call, group.group_id, wanted).await;
+            let fetched = fetch_group(&call, group.group_id, wanted, stability).await;
             response.groups.push(fetched);
         }
     }
@@ -168,7 +180,7 @@ pub(crate) async fn offset_fetch(call: Call, request: OffsetFetchRequest) -> Off
     }
     let topics = request.topics.map(|it| it.into_iter());
     let wanted = topics.map(|all| merge(all.map(|it| (it.name, it.partition_indexes))));
-    let fetched = fetch_group(&call, request.group_id, wanted).await;
+    let fetched = fetch_group(&call, request.group_id, wanted, stability).await;
     let convert = |partition: OffsetFetchResponsePartitions| {
         message!(OffsetFetchResponsePartition {
             partition_index: partition.partition_index,
@@ -195,7 +207,12 @@ fn merge(topics: impl Iterator<Item = (StrBytes, Vec<i32>)>) -> BTreeMap<StrByte
     merged
 }
 
-async fn fetch_group(call: &Call, name: StrBytes, wanted: Wanted) -> OffsetFetchResponseGroup {
+async fn fetch_group(
+    call: &Call,
+    name: StrBytes,
+    wanted: Wanted,
+    stability: Stability,
+) -> OffsetFetchResponseGroup {
     let group = GroupCall::begin(call, &name, None).await;
     let mut response = message!(OffsetFetchResponseGroup {
         group_id: name,
@@ -218,14 +235,9 @@ async fn fetch_group(call: &Call, name: StrBytes, wanted: Wanted) -> OffsetFetch
             (Err(refusal), _) => Err(refusal.code),
             (_, Err(refusal)) if refusal.code == codes::UNKNOWN_TOPIC_OR_PARTITION => Ok(None),
             (_, Err(refusal)) => Err(refusal.code),
-            (Ok(group), Ok(topic)) => Ok(u32::try_from(number).ok().and_then(|partition| {
-                let (id, topic) = (topic.id(), topic.name().into());
-                let partition = TopicPartition { topic, partition };
-                group
-                    .coordination
-                    .groups
-                    .committed(&group.name, &partition, id)
-            })),
+            (Ok(group), Ok(topic)) => {
+                find_offset(group, topic, number, stability).map_err(|refusal| refusal.code)
+            }
         };
         let describe = |number: i32| {
             let mut described = message!(OffsetFetchResponsePartitions {
@@ -247,6 +259,28 @@ async fn fetch_group(call: &Call, name: StrBytes, wanted: Wanted) -> OffsetFetch
         response.topics.push(topic);
     }
     response
+}
+
+fn find_offset(
+    group: &GroupCall<'_>,
+    topic: &Topic,
+    number: i32,
+    stability: Stability,
+) -> Answer<Option<CommittedOffset>> {
+    let Ok(number) = u32::try_from(number) else {
+        return Ok(None);
+    };
+    let partition = TopicPartition::from((topic.name(), number));
+    // This comes first, because a transaction publishes its offsets before it is finished.
+    if stability == Stability::Required {
+        let broker = group.coordination.call.broker();
+        let is_pending = broker.read_transactions(|all| all.has_offset(&group.name, &partition));
+        if is_pending.map_err(to_refusal)? {
+            refuse!(UNSTABLE_OFFSET_COMMIT, "a transaction has this offset");
+        }
+    }
+    let groups = &group.coordination.groups;
+    Ok(groups.committed(&group.name, &partition, topic.id()))
 }
 
 pub(crate) async fn offset_delete(

@@ -1,9 +1,11 @@
 //! Produce, and idempotent producers.
 
+use crate::error::Reason;
 use crate::kafka::access::Operation;
 use crate::kafka::call::{Call, Reply};
-use crate::kafka::codes::{self, Answer, outcome};
+use crate::kafka::codes::{Answer, outcome};
 use crate::kafka::scram::secret_bytes;
+use crate::kafka::transactions::{init_transactional_id, transaction_of};
 
 use crate::kafka::wire::describe_producers_response::{
     PartitionResponse, ProducerState, TopicResponse,
@@ -41,6 +43,7 @@ struct Append {
     receipt: Receipt,
     /// The time that the batch was stamped with, or -1.
     log_append_time_ms: i64,
+    condition: Condition,
 }
 
 pub(crate) async fn produce(call: Call, request: ProduceRequest) -> Reply<ProduceResponse> {
@@ -103,7 +106,7 @@ fn begin_append(
     data: &PartitionProduceData,
 ) -> Answer<Append> {
     let options = topic.options();
-    let durability = match request.acks {
+    let mut durability = match request.acks {
         ACKS_NONE | ACKS_LEADER => Durability::Written,
         ACKS_ALL => options.durability,
         acks => refuse!(INVALID_REQUIRED_ACKS, "acks is {acks}: expected 0, 1 or -1"),
@@ -115,15 +118,21 @@ fn begin_append(
         &partition,
         data.records.as_deref().unwrap_or_default(),
     )?;
+    let mut condition = Condition::None;
     if batch.batch().is_transactional() {
-        refuse!(INVALID_TXN_STATE, "the producer has no open transaction");
+        let id = request.transactional_id.as_deref();
+        let number = transaction_of(call, id, batch.batch(), partition.id())?;
+        condition = Condition::InTransaction(number);
+        // The client can commit after a power cut, which must not have taken some of the records.
+        durability = Durability::Durable;
     }
     let log_append_time_ms = match options.timestamps {
         TimestampSource::Append => batch.batch().max_timestamp().as_millis(),
         TimestampSource::Producer => -1,
     };
     Ok(Append {
-        receipt: partition.append_sealed(batch, durability, Condition::None),
+        receipt: partition.append_sealed(batch, durability, condition),
+        condition,
         topic,
         partition,
         log_append_time_ms,
@@ -151,8 +160,18 @@ async fn finish_append(call: &Call, append: Answer<Append>) -> Answer<PartitionP
         partition,
         receipt,
         log_append_time_ms,
+        condition,
     } = append?;
-    let Some(stored) = call.wait_for_leader(&receipt, &topic, &partition).await? else {
+    let stored = call.wait_for_leader(&receipt, &topic, &partition).await;
+    if let Err(error) = &stored
+        && error.reason() == Some(Reason::InvalidTransactionState)
+        && condition != Condition::None
+    {
+        // This broker may have taken the client's last transaction for the open one. Clients retry
+        // after this code, and then find out whether theirs has really ended.
+        refuse!(NOT_ENOUGH_REPLICAS, "{error}");
+    }
+    let Some(stored) = stored? else {
         // Not NOT_LEADER_OR_FOLLOWER, by which some clients conclude that nothing was stored.
         refuse!(REQUEST_TIMED_OUT, "the partition has lost its leader");
     };
@@ -163,18 +182,20 @@ async fn finish_append(call: &Call, append: Answer<Append>) -> Answer<PartitionP
     }))
 }
 
-/// Gives an idempotent producer its id.
+/// Gives an idempotent or transactional producer its id.
 ///
 /// Ids are random, so neither a counter has to be stored nor the cluster asked. They have 53 bits,
-/// which clients in JavaScript can represent. A producer that had an id gets a new one.
+/// which clients in JavaScript can represent. An idempotent one that had an id gets a new one.
 pub(crate) async fn init_producer_id(
-    _: Call,
+    call: Call,
     request: InitProducerIdRequest,
 ) -> crate::Result<InitProducerIdResponse> {
-    if request.transactional_id.is_some() {
+    if let Some(id) = &request.transactional_id {
+        let (error_code, producer) = init_transactional_id(&call, id, &request).await;
         return Ok(message!(InitProducerIdResponse {
-            error_code: codes::UNSUPPORTED_VERSION,
-            producer_epoch: -1,
+            error_code,
+            producer_id: producer.map_or(-1, |it| it.id),
+            producer_epoch: producer.map_or(-1, |it| it.epoch),
         }));
     }
     let producer_id = to_i64(u64::from_le_bytes(secret_bytes()?) >> (64 - 53));

@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
 """Usage: client.py HOST:PORT
 
-The producer, an assigned consumer, a group and the admin client of kafka-python, with each codec."""
+The producer, an assigned consumer, a group, transactions and the admin client of kafka-python."""
 import sys
 import time
 
-from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
+from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, OffsetAndMetadata, TopicPartition
 from kafka.admin import ConfigResource, ConfigResourceType, NewPartitions
 
 servers = sys.argv[1]
@@ -64,6 +64,27 @@ eventually(lambda: setting("retention.bytes") == "9000000")
 admin.create_partitions({"orders": NewPartitions(5)})
 eventually(lambda: len(admin.describe_topics(["orders"])[0]["partitions"]) == 5)
 assert admin.describe_cluster()["brokers"] and admin.describe_log_dirs()
-admin.delete_topics(["orders"])
-eventually(lambda: admin.list_topics() == [])
+# A copier moves ten records and its offset, after an attempt that it aborts.
+admin.create_topics({"copies": {"num_partitions": 3, "replication_factor": 1}})
+options = dict(bootstrap_servers=servers, isolation_level="read_committed", auto_offset_reset="earliest", consumer_timeout_ms=30_000)
+source = KafkaConsumer("orders", group_id="copier", enable_auto_commit=False, **options)
+copied = [next(source) for _ in range(10)]
+producer = KafkaProducer(bootstrap_servers=servers, transactional_id="copier")
+producer.init_transactions()
+for value, end in (b"aborted", producer.abort_transaction), (b"committed", producer.commit_transaction):
+    producer.begin_transaction()
+    for number, record in enumerate(copied):
+        producer.send("copies", value, key=record.key, partition=number % 3)
+    producer.send_offsets_to_transaction({orders: OffsetAndMetadata(310, "", -1)}, "copier")
+    producer.flush()
+    end()
+producer.close()
+assert source.committed(orders) == 310
+source.close()
+copies = KafkaConsumer("copies", **options)
+assert [next(copies).value for _ in copied] == [b"committed"] * 10
+copies.close()
+
+admin.delete_topics(["orders", "copies"])
+eventually(lambda: set(admin.list_topics()) <= {"__annals.transactions"})
 admin.close()

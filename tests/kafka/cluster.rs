@@ -2,6 +2,7 @@
 
 use crate::client::*;
 use crate::groups::{self, Classic, committed};
+use crate::transactions::{NO_MEMBER, Producer, settled_count};
 use crate::{admin, wait_for};
 use annals::cluster::{Cluster, Inbox, Lane, MemoryNetwork, Transport};
 use annals::disk::SimDisk;
@@ -322,4 +323,90 @@ fn a_mixed_group_goes_on_at_the_next_coordinator_without_a_round() {
     let group = returned.describe_group("billing").unwrap();
     let found = group.partitions[share[0] as usize].committed.as_ref();
     assert_eq!(found.map(|it| it.offset), Some(42));
+}
+
+impl Three {
+    /// Sends a request to each broker in turn, until the leader of its partition takes it.
+    fn produce_anywhere(&self, request: &ProduceRequest) {
+        wait_for("a leader to take the batch", || {
+            let mut numbers = (1..=3).filter(|it| *it as u32 != self.cut_off.load(SeqCst));
+            let is_taken = numbers.any(|number| {
+                let (code, _) = produced(self.client(number).call(11, request.clone()));
+                assert!([0, 3, 6, 7, 19].contains(&code), "{code} is fatal");
+                code == 0
+            });
+            is_taken.then_some(())
+        });
+    }
+
+    /// Opens a transaction with a batch in each partition, and with an offset.
+    fn open_transaction(&self, producer: &mut Producer, sequence: i32, offset: i64) {
+        assert_eq!(producer.add(&[0, 1, 2]), [0; 3]);
+        for partition in 0..3 {
+            self.produce_anywhere(&producer.batch(partition, sequence));
+        }
+        assert_eq!(producer.add_offset(offset, NO_MEMBER), 0);
+    }
+
+    /// Closes the broker with this number, and returns another one.
+    fn close(&self, number: i32) -> &Broker {
+        self.cut_off.store(number as u32, SeqCst);
+        let _ = self.brokers[number as usize - 1].close();
+        &self.brokers[number as usize % 3]
+    }
+}
+
+fn wait_for_counts(broker: &Broker, count: usize) {
+    wait_for("the markers", || {
+        let counts = [0, 1, 2].map(|partition| settled_count(broker, partition));
+        (counts == [Some(count); 3]).then_some(())
+    });
+}
+
+#[test]
+fn a_transaction_is_committed_at_the_next_coordinator() {
+    let three = Three::start(3);
+    let old = three.coordinator();
+    let mut producer = Producer::new(three.client(old), 600_000);
+    three.open_transaction(&mut producer, 0, 1);
+    assert_eq!(producer.end(false), 0);
+    three.open_transaction(&mut producer, 3, 2);
+
+    let survivor = three.close(old);
+    producer.client = three.client(three.coordinator());
+    assert_eq!(producer.end(true), 0);
+    wait_for_counts(survivor, 3);
+    assert_eq!(committed(&mut producer.client), Ok(vec![(0, 2)]));
+
+    // A producer in process works on any broker.
+    let orders = survivor.topic("orders").unwrap();
+    let mut local = survivor.transactional_producer("local").build().unwrap();
+    let mut transaction = local.begin().unwrap();
+    for partition in 0..3 {
+        let record = annals::Record::new("42");
+        transaction.send_to(&orders, partition, record).unwrap();
+    }
+    transaction.commit().unwrap();
+    wait_for_counts(survivor, 4);
+}
+
+#[test]
+fn the_next_coordinator_aborts_the_transaction_of_a_closed_broker() {
+    let three = Three::start(3);
+    let old = three.coordinator();
+    let broker = &three.brokers[old as usize - 1];
+    let orders = wait_for("the topic", || broker.topic("orders").ok());
+    let options = broker.transactional_producer("local").buffer_bytes(0);
+    let timeout = std::time::Duration::from_secs(3);
+    let mut local = options.timeout(timeout).build().unwrap();
+    let mut transaction = local.begin().unwrap();
+    let record = annals::Record::new("42");
+    transaction.send_to(&orders, 0, record).unwrap();
+
+    let survivor = three.close(old);
+    let log = survivor.topic("orders").unwrap().partition(0).unwrap();
+    wait_for("the marker", || {
+        (log.last_stable_offset() == 2).then_some(())
+    });
+    assert_eq!(settled_count(survivor, 0), Some(0));
 }

@@ -13,6 +13,7 @@ mod frames;
 mod groups;
 mod records;
 mod security;
+mod transactions;
 mod versions;
 
 use annals::kafka::{KafkaOptions, KafkaServer};

@@ -3,6 +3,7 @@
 //! A response with a field that its version lacks cannot be encoded, and closes the connection.
 
 use crate::client::*;
+use crate::transactions;
 use crate::{Fixture, admin, groups};
 use kafka_wire::*;
 use std::collections::BTreeMap;
@@ -116,11 +117,18 @@ fn each_advertised_version_is_answered() {
             topics: vec![topic]
         })
     });
-    tour.visit(|_, _| {
-        message!(InitProducerIdRequest {
+    tour.visit(|_, name| match name {
+        "orders" => transactions::init_request(60_000),
+        _ => message!(InitProducerIdRequest {
             transactional_id: None
-        })
+        }),
     });
+    tour.visit(|_, name| transactions::add_request(name, &[0]));
+    tour.visit(|_, name| transactions::offset_request(name, 0));
+    tour.visit(|_, _| transactions::describe_request());
+    tour.visit_default::<AddOffsetsToTxnRequest>();
+    tour.visit_default::<EndTxnRequest>();
+    tour.visit_default::<ListTransactionsRequest>();
     tour.visit(|_, name| groups::commit_request(name, 0, 0));
     tour.visit(|version, name| {
         let mut request = groups::join_request("range", &[]);

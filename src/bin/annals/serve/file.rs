@@ -54,6 +54,8 @@ struct User {
     administer: Vec<String>,
     /// The user may join these groups, commit for them, and delete them.
     groups: Vec<String>,
+    /// The user may send transactions with these ids.
+    transactional_ids: Vec<String>,
 }
 
 /// The address to listen at, if the file has one, and the options of the server.
@@ -173,7 +175,13 @@ impl Limits {
 
 impl User {
     fn check(&self) -> Result<(), String> {
-        let names = [&self.read, &self.write, &self.administer, &self.groups];
+        let names = [
+            &self.read,
+            &self.write,
+            &self.administer,
+            &self.groups,
+            &self.transactional_ids,
+        ];
         let mut names = names.into_iter().flatten().peekable();
         if !self.admin && names.peek().is_none() {
             return Err("the user may do nothing: add read, write, administer or admin".into());
@@ -202,6 +210,7 @@ impl User {
             (Operation::Write, Resource::Topic(name)) => (&self.write, name),
             (Operation::Administer, Resource::Topic(name)) => (&self.administer, name),
             (_, Resource::Group(name)) => (&self.groups, name),
+            (_, Resource::TransactionalId(name)) => (&self.transactional_ids, name),
             _ => return false,
         };
         patterns.iter().any(|it| match it.strip_suffix('*') {
