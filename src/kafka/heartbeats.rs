@@ -29,10 +29,13 @@ use std::time::Duration;
 const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The time between two heartbeats. A member hears of a change in its group no sooner.
-const HEARTBEAT_INTERVAL_MILLIS: i32 = 1000;
+///
+/// It is Kafka's default, and must not be much shorter. librdkafka closes the connection if a
+/// heartbeat takes longer than this, and so loses the slow commit behind which it has waited.
+const HEARTBEAT_INTERVAL_MILLIS: i32 = 5000;
 
-/// The time between two heartbeats of a member that waits for partitions.
-const WAITING_INTERVAL_MILLIS: i32 = 100;
+/// The time between two heartbeats of a member that waits for its first partitions.
+const WAITING_INTERVAL_MILLIS: i32 = 1000;
 
 /// How long a heartbeat waits for an assignment that is due.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -100,7 +103,7 @@ async fn respond(call: &Call, request: &Request) -> Answer<Response> {
         let mut response = message!(Response {
             member_id: Some((*id).into()),
             member_epoch: to_wire_epoch(progress.epoch),
-            heartbeat_interval_ms: match is_waiting {
+            heartbeat_interval_ms: match is_waiting && kept.is_empty() && revoked.is_empty() {
                 true => WAITING_INTERVAL_MILLIS,
                 false => HEARTBEAT_INTERVAL_MILLIS,
             },
