@@ -559,6 +559,24 @@ fn the_records_behind_a_damaged_group_are_saved() -> Result<()> {
     Ok(())
 }
 
+/// The first group has the headers of the segments. Without them, the partitions need a repair.
+#[test]
+fn the_records_behind_a_damaged_first_group_are_saved() -> Result<()> {
+    let bench = Bench::new(2)?;
+    for value in ["a", SECRET] {
+        flush_all(&bench.broker, &bench.topic, value)?;
+    }
+    let disk = with_journal_alone(&bench.disk, 2)?;
+    let name = journal_files(&*disk.root()).remove(0);
+    disk.flip_bit(format!("/{name}"), 50, 0)?;
+    counts_after_restart(&disk).unwrap_err();
+    disk.root().remove(&name)?;
+    assert_eq!(files_with_secret(&disk), ["/t/0/tail-1", "/t/1/tail-1"]);
+    let error = counts_after_restart(&disk).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Corrupt);
+    Ok(())
+}
+
 /// What a partition should hold.
 #[derive(Clone, Default)]
 struct Expected {

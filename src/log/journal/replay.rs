@@ -94,8 +94,9 @@ impl SegmentWrites {
             return Ok(is_same.then_some(tail));
         }
         // Only the very first segment of a log comes into the journal before its first sync. A
-        // power cut may have taken any part of it, and its name.
-        if !self.has_header() || state.get().log_start >= mark.next_offset {
+        // power cut may have taken any part of it, and its name. If damage hides the entry with
+        // the header, the other entries are still good for a repair.
+        if mark.sequence > 1 || state.get().log_start >= mark.next_offset {
             return Ok(None);
         }
         let names = directory.names()?;
@@ -125,7 +126,7 @@ impl SegmentWrites {
         if let Name::New(sequence) = name {
             directory.rename(&name.to_string(), &Name::Tail(sequence).to_string())?;
         }
-        if self.has_header() {
+        if self.has_header() || matches!(name, Name::New(_)) {
             // Also if a killed process has renamed the file.
             directory.sync()?;
         }
