@@ -4,8 +4,8 @@ use super::Broker;
 use crate::disk::Directory;
 use crate::error::unless;
 use crate::health::Activity;
-use crate::log::journal::{FileName, Journal, JournalView, PartitionKey, Store};
-use crate::topic::{self, check_name};
+use crate::log::journal::{Journal, JournalView, PartitionKey, Store};
+use crate::topic::{self, check_name, deletion};
 use crate::{ErrorKind, Result};
 use std::sync::Arc;
 
@@ -21,8 +21,7 @@ impl Broker {
             }
             shared.journal_view.get_or_init(|| view);
         } else {
-            let find = |key: &_| find_partition(&**directory, key);
-            let store = Store::open(directory.clone(), shared, &find)?;
+            let store = self.replay_journal()?;
             shared.journal.get_or_init(|| Journal::new(store));
         }
         Ok(())
@@ -31,21 +30,29 @@ impl Broker {
     /// Replays and removes the journal of a broker that has worked alone, and now starts in a
     /// cluster. A cluster keeps no such journal, so nothing could replay it later.
     pub(super) fn retire_journal(&self) -> Result<()> {
-        let (directory, shared) = (&self.inner.directory, &self.inner.shared);
-        if self.is_read_only() || FileName::list(&**directory)?.is_empty() {
+        if self.is_read_only() {
             return Ok(());
         }
-        let find = |key: &_| find_partition(&**directory, key);
-        Store::open(directory.clone(), shared, &find)?.erase_all()?;
-        if !FileName::list(&**directory)?.is_empty() {
-            bail!(
-                Io,
-                "{}: the journal that a crash has left cannot be replayed for all partitions. Open \
-                 the broker without a cluster to see why",
-                directory.path().display()
+        self.replay_journal()?.erase_all().map_err(|error| {
+            let message = format!(
+                "the journal has to be replayed before the broker founds a cluster, so open the \
+                 broker alone and close it first: {error}"
             );
-        }
-        Ok(())
+            error.restate(error.kind(), message)
+        })
+    }
+
+    fn replay_journal(&self) -> Result<Arc<Store>> {
+        let directory = &self.inner.directory;
+        let find = |key: &PartitionKey| match find_partition(&**directory, key) {
+            // A deletion on a full disk leaves no note, so it may still be unfinished.
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                deletion::finish(&**directory, &key.id.topic)?;
+                find_partition(&**directory, key)
+            }
+            found => found,
+        };
+        Store::open(directory.clone(), &self.inner.shared, &find)
     }
 
     /// Fails if a partition lacks records that only the journal has, or if that is unknown.

@@ -446,6 +446,44 @@ fn entries_do_not_reach_a_later_topic_of_the_same_name() -> Result<()> {
     Ok(())
 }
 
+/// On a full disk, a deletion leaves no note by which the next start would finish it.
+#[test]
+fn a_topic_whose_deletion_was_interrupted_does_not_keep_the_journal() -> Result<()> {
+    let bench = Bench::new(2)?;
+    flush_all(&bench.broker, &bench.topic, SECRET)?;
+    let disk = bench.disk.after_kill();
+    let topic = disk.root().open_directory("t")?;
+    topic.rename("topic", "topic-deleted")?;
+    let broker = options(&bench.clock).open_in(disk.root())?;
+    assert!(broker.topics()?.is_empty());
+    assert_eq!(files_with_secret(&disk.after_power_cut()), [""; 0]);
+    Ok(())
+}
+
+#[cfg(feature = "cluster")]
+#[test]
+fn a_broker_that_founds_a_cluster_after_a_power_cut_keeps_its_records() -> Result<()> {
+    use annals::cluster::{Cluster, MemoryNetwork};
+    let found_cluster = |disk: &SimDisk| {
+        let cluster = Cluster::new(1, "one", MemoryNetwork::new().transport("one"));
+        Broker::options().cluster(cluster).open_in(disk.root())
+    };
+    let bench = Bench::new(2)?;
+    flush_all(&bench.broker, &bench.topic, "a")?;
+    let disk = with_journal_alone(&bench.disk, 2)?;
+    let broker = found_cluster(&disk)?;
+    assert_eq!(record_counts(&broker)?, [1, 1]);
+    assert!(!has_journal(&*disk.root()));
+
+    // A cluster would not replay the journal later.
+    let disk = with_journal_alone(&bench.disk, 2)?;
+    disk.inject(Fault::new(Operation::Sync));
+    let error = found_cluster(&disk).unwrap_err();
+    assert!(error.to_string().contains("journal"), "{error}");
+    assert_eq!(counts_after_restart(&disk)?, [1, 1]);
+    broker.close()
+}
+
 /// Only a writer can replay the journal. Until then, nothing takes a partition for complete.
 #[test]
 fn readers_and_backups_do_not_silently_miss_records() -> Result<()> {
