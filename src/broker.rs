@@ -598,6 +598,8 @@ impl Broker {
     /// - `Unavailable`, `OutcomeUnknown`: the other brokers of a cluster have not answered in time.
     pub fn create_topic(&self, name: &str, options: TopicOptions) -> Result<Topic> {
         refuse_internal(name)?;
+        // Another spelling of its own names would keep annals from creating those topics.
+        refuse_internal(&name.to_ascii_lowercase())?;
         options.check()?;
         let id = self.inner.shared.random.lock().u128(1..);
         self.backend().create_topic(self, name, id, options)

@@ -44,6 +44,10 @@ fn new_names_work_on_all_systems() -> annals::Result<()> {
         assert!(error.to_string().contains("on Windows"), "{error}");
         assert_eq!(kind(broker.topic(name)), ErrorKind::NotFound, "{name}");
     }
+    // These would keep annals from creating its own topics.
+    for name in ["__Consumer_Offsets", "__Annals.processes"] {
+        assert_eq!(kind(create(&broker, name)), ErrorKind::InvalidInput);
+    }
     for name in ["a", "console", "com10", "my.con", "orders"] {
         create(&broker, name)?;
     }
