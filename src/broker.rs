@@ -266,6 +266,7 @@ impl BrokerOptions {
                 failures.extend(deletion::finish(&*directory, topic).err());
             }
         }
+        failures.extend(directory.remove_leftovers().err());
         let broker = self.open_with(directory, Some(lock))?;
         for error in failures {
             broker.monitor().failed_once(Activity::Deletion, &error);

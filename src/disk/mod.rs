@@ -106,6 +106,18 @@ pub trait Directory: fmt::Debug + Send + Sync {
     /// `NotFound` if there is no such file.
     fn remove(&self, name: &str) -> Result<()>;
 
+    /// Removes hidden files that a crash or another program has kept from being removed.
+    ///
+    /// On Windows, a file that is replaced or removed first gets a hidden name. This method knows
+    /// those that this handle has left, or has come across in [`names`](Directory::names). It costs
+    /// nothing if there are none. No other thread or process may rename files here meanwhile.
+    ///
+    /// # Errors
+    /// `Locked` if another program holds such a file. Otherwise as for [`sync`](Directory::sync).
+    fn remove_leftovers(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// Makes created, renamed and removed names survive a power cut.
     ///
     /// # Errors

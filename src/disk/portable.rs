@@ -89,12 +89,18 @@ pub(super) struct Portable<N> {
     /// No power cut can bring back a replaced file that is gone now. This is not known before the
     /// first sync, because a process may have been killed just after it had removed one.
     is_settled: Arc<AtomicBool>,
+    /// There may be hidden files, which can have records that were erased.
+    has_leftovers: Arc<AtomicBool>,
 }
 
 impl<N: Native> Portable<N> {
     pub(super) fn new(native: N) -> Self {
         let is_settled = Arc::new(native.windows().is_none().into());
-        Self { native, is_settled }
+        Self {
+            native,
+            is_settled,
+            has_leftovers: Arc::default(),
+        }
     }
 
     /// Calls `attempt` again while a file is busy.
@@ -180,8 +186,10 @@ impl<N: Native> Portable<N> {
             let _ = self.settle(to);
             return Err(error);
         }
-        match self.settle(to) {
-            // Another program holds the old file. The next change of the name removes it.
+        let settled = self.settle(to);
+        self.has_leftovers.fetch_or(settled.is_err(), Relaxed);
+        match settled {
+            // Another program holds the old file, so it is removed later.
             Err(error) if error.kind() == ErrorKind::Locked => Ok(()),
             // After any other kind of error, the caller would assume that nothing has changed.
             result => result.map_err(|error| error.restate(ErrorKind::Io, error.to_string())),
@@ -232,6 +240,10 @@ impl<N: Native> Directory for Portable<N> {
     fn names(&self) -> Result<Vec<String>> {
         let names = self.retry(|| self.native.names())?;
         let exists = |name: &str| names.iter().any(|other| other == name);
+        let is_leftover = |name: &String| name != LOCK_NAME && visible_name(name, exists).is_none();
+        if names.iter().any(is_leftover) {
+            self.has_leftovers.store(true, Relaxed);
+        }
         let visible = names.iter().filter_map(|name| visible_name(name, exists));
         Ok(visible.map(str::to_owned).collect())
     }
@@ -266,6 +278,25 @@ impl<N: Native> Directory for Portable<N> {
     fn remove(&self, name: &str) -> Result<()> {
         self.prepare_to_free(name)?;
         self.remove_file(name)
+    }
+
+    fn remove_leftovers(&self) -> Result<()> {
+        if !self.has_leftovers.load(Relaxed) {
+            return Ok(());
+        }
+        let names = self.retry(|| self.native.names())?;
+        for name in &names {
+            if name.starts_with(DELETED_PREFIX) {
+                // Windows refuses this while the file is open, and removes it afterwards.
+                let _ = self.native.remove(name);
+            } else if let Some(own) = name.strip_suffix(REPLACED_SUFFIX)
+                && names.iter().any(|other| other == own)
+            {
+                self.settle(own)?;
+            }
+        }
+        self.has_leftovers.store(false, Relaxed);
+        Ok(())
     }
 
     fn sync(&self) -> Result<()> {

@@ -777,6 +777,8 @@ impl Log {
         let compacted = compaction::compact_now(self);
         self.health.observe(Activity::Compaction, &compacted);
         compacted?;
+        // Another program may have held a file that was replaced.
+        self.lock_upkeep_for_write()?.retry_removals();
         self.erase_from_journal()?;
         self.health.ensure_working(&[Activity::Deletion])
     }

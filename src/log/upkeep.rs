@@ -355,7 +355,11 @@ impl<'a> UpkeepGuard<'a> {
     /// Removes the files that could not be removed before. Returns when to call this again.
     pub(super) fn retry_removals(&mut self) -> Option<Duration> {
         let log = self.log;
-        let mut last_error = None;
+        let mut last_error = match log.directory.remove_leftovers() {
+            // A sync of the directory may have failed.
+            Err(error) if error.kind() == ErrorKind::Io => Some(log.fail(error)),
+            removed => removed.err(),
+        };
         self.undeleted.retain(|name| {
             if log.segments.has_name(*name) {
                 return false;

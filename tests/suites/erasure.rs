@@ -1,6 +1,7 @@
 //! Data goes when the user has said so: by the limits of space, by a deadline, or by a call.
 
 use crate::health::{SECOND, options};
+use crate::support::TempDir;
 use annals::disk::{Fault, Operation, SimDisk};
 use annals::{
     Broker, BrokerOptions, Clock, Compaction, Durability, ErrorKind, Partition, Record, Result,
@@ -239,4 +240,31 @@ fn segments_follow_the_limits_of_space() -> Result<()> {
     let error = fill(limited, by_age.segment_bytes_max(1 << 20)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NoSpace);
     Ok(())
+}
+
+/// On Windows, a file that is replaced or removed first gets a hidden name.
+#[test]
+fn hidden_files_that_a_crash_has_left_are_erased() -> Result<()> {
+    let path = TempDir::new();
+    let broker = Broker::open(&path)?;
+    let log = broker
+        .create_topic("customers", compacted())?
+        .partition(0)?;
+    forget_alice(&log)?;
+    log.compact()?;
+    broker.close()?;
+    let leftovers = [
+        "customers/0/00000000000000000000.log~replaced",
+        "~deleted-1",
+    ];
+    let leftovers = leftovers.map(|name| path.join(name));
+    for file in &leftovers {
+        std::fs::write(file, SECRET)?;
+    }
+    let broker = Broker::open(&path)?;
+    let log = broker.topic("customers")?.partition(0)?;
+    log.compact()?;
+    assert_eq!(leftovers.map(|file| file.exists()), [false; 2]);
+    assert_eq!(offsets(&log)?, [0]);
+    broker.close()
 }

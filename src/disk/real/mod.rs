@@ -172,6 +172,10 @@ impl Directory for RealDirectory {
         self.0.remove(name)
     }
 
+    fn remove_leftovers(&self) -> Result<()> {
+        self.0.remove_leftovers()
+    }
+
     fn sync(&self) -> Result<()> {
         self.0.sync()
     }
