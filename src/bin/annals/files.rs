@@ -480,13 +480,14 @@ fn copy(options: &RepairOptions, data: &DataDirectory, repaired: &mut Repaired) 
     }
     // Write this file last, because it makes the directory a topic. Do not open it by its path:
     // when root runs the tool, it must not follow a symbolic link that the owner has put there.
-    let mut settings = [0; 4096];
-    let len = RealDirectory::open(&data)?
+    let original = RealDirectory::open(&data)?
         .open_directory(name)?
-        .open_read_only("topic")?
-        .read_at(&mut settings, 0)?;
-    let file = directory.create("topic")?;
-    file.write_at(&settings[..len], 0)?;
+        .open_read_only("topic")?;
+    let (file, mut chunk) = (directory.create("topic")?, [0; 4096]);
+    for position in (0..original.len()?).step_by(chunk.len()) {
+        let len = original.read_at(&mut chunk, position)?;
+        file.write_at(&chunk[..len], position)?;
+    }
     file.sync()?;
     Ok(directory.sync()?)
 }
