@@ -342,6 +342,8 @@ impl Pass {
             let purge_age = tombstone_age.saturating_add(Duration::from_secs(1));
             return Ok(Err(may_purge.then(|| purge_age.saturating_sub(since))));
         }
+        // Records that may be aborted must not replace others.
+        log.producer_state.ensure_no_doubt(deleted_to..end)?;
         if is_purge {
             // Before the first tombstone is gone, so that each reader that began earlier notices.
             log.history.announce_purge(state.purge_to);

@@ -166,6 +166,9 @@ impl Log {
             from..self.bounds.readable_end(limits.level, limits.isolation),
             0,
         );
+        if limits.isolation == Isolation::ReadCommitted {
+            offsets.end = self.producer_state.end_before_doubt(offsets.clone())?;
+        }
         let mut take_if_room = |time, batch: BatchRef<'_>| {
             let is_due = len == 0 && limits.at_least_one;
             len += batch.bytes.len();

@@ -947,13 +947,10 @@ impl Log {
         bases.into_iter().map(|base| self.facts(base)).collect()
     }
 
-    /// The space that the segments take, as far as they can be read.
+    /// The space that the segments and the file `producers` take, as far as they can be read.
     fn disk_bytes(&self) -> u64 {
-        self.all_facts()
-            .iter()
-            .flatten()
-            .map(|facts| facts.bytes)
-            .sum()
+        let segments = self.all_facts().into_iter().flatten();
+        segments.map(|facts| facts.bytes).sum::<u64>() + self.producer_state.disk_bytes()
     }
 
     /// Like [`Log::disk_bytes`], after the deletions and reservations that are under way.

@@ -18,10 +18,11 @@ use crate::log::upkeep::UpkeepGuard;
 use crate::log::{Cleanup, Log, Revision};
 use crate::record::{AbortedTransaction, BatchRef};
 use crate::segment::{Frames, Segment};
-use crate::{ErrorKind, Result};
+use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 const NAME: &str = "producers";
@@ -107,13 +108,20 @@ impl Snapshot {
             }
             let mut has_gap = false;
             visit_batches(log, self.next_offset, |batch, time| {
-                has_gap |= batch.base_offset() > self.next_offset;
+                if batch.base_offset() > self.next_offset {
+                    has_gap = true;
+                    self.transactions.note_gap(self.next_offset);
+                }
                 self.note(batch, time);
                 self.next_offset = batch.next_offset();
                 self.last_replayed = Some((batch.base_offset(), batch.crc()));
                 self.next_offset < segment_end
             })?;
-            if has_gap || self.next_offset < segment_end {
+            if self.next_offset < segment_end {
+                has_gap = true;
+                self.transactions.note_gap(self.next_offset);
+            }
+            if has_gap {
                 note_gap(log, state, segment_end)?;
                 self.next_offset = self.next_offset.max(segment_end);
                 self.has_gap = true;
@@ -212,6 +220,16 @@ fn note_gap(log: &Log, state: &State, end: u64) -> Result<()> {
     Ok(())
 }
 
+#[cold]
+fn in_doubt(Range { start, end }: &Range<u64>) -> Error {
+    error!(
+        Corrupt,
+        "it is unknown whether the transaction that begins at offset {start} was committed, \
+         because its marker may be in the damage at offset {end}: repair the partition, or go on \
+         after the damage"
+    )
+}
+
 fn revision_of(state: &State) -> Revision {
     Revision {
         truncations: state.truncations,
@@ -253,6 +271,34 @@ impl ProducerState {
         self.current.lock().transactions.find_aborted(batch)
     }
 
+    /// How far a reader of committed records may read in `offsets`, before it reaches a transaction
+    /// in doubt.
+    ///
+    /// # Errors
+    /// `Corrupt` if it has reached one.
+    #[inline]
+    pub(super) fn end_before_doubt(&self, offsets: Range<u64>) -> Result<u64> {
+        match self.first_in_doubt(&offsets) {
+            None => Ok(offsets.end),
+            Some(doubtful) if offsets.start < doubtful.start => Ok(doubtful.start),
+            Some(doubtful) => Err(in_doubt(&doubtful)),
+        }
+    }
+
+    /// Fails with `Corrupt` if a transaction in doubt overlaps with `offsets`.
+    pub(super) fn ensure_no_doubt(&self, offsets: Range<u64>) -> Result<()> {
+        let doubtful = self.first_in_doubt(&offsets);
+        doubtful.map_or(Ok(()), |doubtful| Err(in_doubt(&doubtful)))
+    }
+
+    #[inline]
+    fn first_in_doubt(&self, offsets: &Range<u64>) -> Option<Range<u64>> {
+        if !self.is_used() {
+            return None;
+        }
+        self.current.lock().transactions.first_in_doubt(offsets)
+    }
+
     /// Whether compaction has to keep the header of a batch, so that a replay finds this state.
     pub(super) fn needs(&self, batch: BatchRef<'_>) -> bool {
         let begins_aborted = self
@@ -263,6 +309,11 @@ impl ProducerState {
 
     pub(crate) fn producers(&self) -> Producers {
         self.current.lock().producers.clone()
+    }
+
+    /// The space that the file takes.
+    pub(super) fn disk_bytes(&self) -> u64 {
+        self.saved.lock().map_or(0, |saved| saved.len)
     }
 
     pub(crate) fn describe(&self) -> Vec<ProducerDescription> {
@@ -464,6 +515,8 @@ fn save(upkeep: &mut UpkeepGuard<'_>) -> Result<()> {
     upkeep.sync()?;
     match log.shared.with_files(|| snapshot.write(&*log.directory)) {
         Ok(len) => {
+            let growth = len.saturating_sub(log.producer_state.disk_bytes());
+            log.shared.space.add(growth);
             *log.producer_state.saved.lock() = Some(Saved {
                 next_offset: snapshot.next_offset,
                 revision: snapshot.revision,

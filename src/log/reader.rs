@@ -283,7 +283,10 @@ impl LogReader {
                 self.position
             );
         }
-        let end = end.min(log_end);
+        let mut end = end.min(log_end);
+        if self.isolation == Isolation::ReadCommitted {
+            end = log.producer_state.end_before_doubt(self.position..end)?;
+        }
         let mut purges = self.purges;
         let has_transactions = Cell::new(false);
         let is_aborted = |batch: BatchRef<'_>| {

@@ -9,6 +9,7 @@ use crate::error::unless;
 use crate::log::follow::RETRIES_MAX;
 use crate::log::recovery::Plan;
 use crate::log::state::StateFile;
+use crate::log::transactions::TransactionIndex;
 use crate::log::{Log, LogReader, Shared, SharedOptions};
 use crate::receipt::Durability;
 use crate::record::{BatchRef, FRAME_LEN, Isolation, TopicPartition, empty_batch};
@@ -89,6 +90,7 @@ pub(crate) fn repair(
     };
     let mut survey = Survey {
         end: sound_end(&log)?,
+        left_out: find_transactions(&log)?,
         copy: Some(&mut copy),
         progress: Some(progress),
         ..Survey::default()
@@ -97,6 +99,18 @@ pub(crate) fn repair(
     let Survey { start, lost, .. } = survey;
     copy.finish(start)?;
     Ok(lost)
+}
+
+/// Reads all files to find the transactions in doubt, unless the log is known to have none.
+fn find_transactions(log: &Log) -> Result<TransactionIndex> {
+    let mut survey = Survey {
+        end: sound_end(log)?,
+        ..Survey::default()
+    };
+    if log.producer_state.is_used() || !log.lock_upkeep().state.exists {
+        survey.read(&log.directory)?;
+    }
+    Ok(survey.transactions)
 }
 
 /// Reads all files once.
@@ -194,6 +208,11 @@ struct Survey<'a> {
     place: Option<(Name, u32)>,
     damage: Vec<Damage>,
     lost: Vec<Range<u64>>,
+    /// What the batches and the gaps so far say about transactions.
+    transactions: TransactionIndex,
+    /// The batches that are in doubt in this index count as lost. A copy shows no damage, so the
+    /// next marker of their producer would decide about them.
+    left_out: TransactionIndex,
     /// Where all good batches go.
     copy: Option<&'a mut Copy>,
     /// Gets `next_offset` after each good batch.
@@ -333,7 +352,11 @@ impl Survey<'_> {
             {
                 continue;
             }
+            if self.left_out.is_in_doubt(frames.batch()) {
+                continue;
+            }
             self.lose_before(base_offset)?;
+            self.transactions.note(frames.batch());
             if let Some(copy) = &mut self.copy {
                 copy.append(
                     base_offset,
@@ -391,6 +414,7 @@ impl Survey<'_> {
         if let Some(copy) = &mut self.copy {
             copy.cover(lost.clone())?;
         }
+        self.transactions.note_gap(lost.start);
         self.next_offset = end;
         self.lost.push(lost);
         Ok(())

@@ -182,7 +182,7 @@ impl Shared {
         if self.limits_space() && self.check_writable().is_ok() {
             let sizes = log.all_facts().into_iter().map(|facts| Ok(facts?.bytes));
             match sizes.sum::<Result<u64>>() {
-                Ok(bytes) => self.space.add(bytes),
+                Ok(bytes) => self.space.add(bytes + log.producer_state.disk_bytes()),
                 Err(_) => self.space.invalidate(),
             }
         }

@@ -3,10 +3,14 @@
 //! A transaction begins in a partition with its first batch, and ends with a marker. Its records
 //! are stored as they come, between those of other producers. So a reader stops at the first open
 //! transaction, and skips the batches of aborted ones.
+//!
+//! If batches are damaged, a marker may be among them. The transactions that were open there are
+//! *in doubt*: their records before the damage count neither as committed nor as aborted.
 
 use crate::record::{AbortedTransaction, BatchRef, Outcome};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TransactionIndex {
@@ -14,6 +18,9 @@ pub(super) struct TransactionIndex {
     open: BTreeMap<i64, u64>,
     /// The first offset of each aborted transaction, by its producer and the offset of its marker.
     aborted: BTreeMap<(i64, u64), u64>,
+    /// The producer of each transaction in doubt, and the offsets from its start to the damage.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    in_doubt: Vec<(i64, Range<u64>)>,
 }
 
 impl TransactionIndex {
@@ -28,6 +35,30 @@ impl TransactionIndex {
         } else if let Some(producer_id) = batch.transactional_producer() {
             self.open.entry(producer_id).or_insert(offset);
         }
+    }
+
+    /// Notes that batches are missing from `offset` on. The next marker of a producer may belong to
+    /// a later transaction, so it must not end the one that is open now.
+    pub(super) fn note_gap(&mut self, offset: u64) {
+        let open = std::mem::take(&mut self.open).into_iter();
+        let open = open.map(|(producer_id, start)| (producer_id, start..offset));
+        self.in_doubt.extend(open);
+    }
+
+    /// The offsets of the first transaction in doubt that overlaps with `offsets`.
+    pub(super) fn first_in_doubt(&self, offsets: &Range<u64>) -> Option<Range<u64>> {
+        let all = self.in_doubt.iter().map(|(_, doubtful)| doubtful);
+        all.filter(|it| it.start.max(offsets.start) < it.end.min(offsets.end))
+            .min_by_key(|it| it.start)
+            .cloned()
+    }
+
+    /// Whether the records of a stored batch belong to a transaction in doubt.
+    pub(super) fn is_in_doubt(&self, batch: BatchRef<'_>) -> bool {
+        self.in_doubt.iter().any(|(producer_id, offsets)| {
+            batch.transactional_producer() == Some(*producer_id)
+                && offsets.contains(&batch.base_offset())
+        })
     }
 
     /// The first offset of the oldest open transaction.
@@ -47,8 +78,9 @@ impl TransactionIndex {
         })
     }
 
-    /// Forgets the aborted transactions whose records are all before `offset`.
+    /// Forgets the transactions that are not open, and whose records are all before `offset`.
     pub(super) fn forget_before(&mut self, offset: u64) {
         self.aborted.retain(|(_, end), _| *end > offset);
+        self.in_doubt.retain(|(_, offsets)| offsets.end > offset);
     }
 }

@@ -790,6 +790,9 @@ impl Partition {
     /// All records keep their offsets. Readers pass over the lost ones, as they do in Kafka after a
     /// compaction. Only a lock file is added to the original.
     ///
+    /// If a transaction was open where damage begins, its marker may be lost. Then its records
+    /// before the damage count as lost too, because they may have been aborted.
+    ///
     /// If the partition belongs to a topic, open its broker first. Otherwise another process may go
     /// on to write meanwhile.
     ///

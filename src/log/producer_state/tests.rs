@@ -506,3 +506,104 @@ fn consumers_and_tables_get_committed_records() -> Result<()> {
     );
     Ok(())
 }
+
+/// A log with an aborted transaction whose marker, at offset 3, is damaged. The same producer has
+/// committed another transaction since.
+fn with_damaged_marker() -> Result<(PartitionOptions, SimDisk)> {
+    let (options, _, disk) = options();
+    let log = options.clone().open_in(disk.root())?;
+    // Each of the first three batches begins a segment.
+    send(&log, plain(&[("key", &"a".repeat(3000))]));
+    send_in(&log, 0, (1, 0, 0), &[("key", &"x".repeat(3000))]);
+    send(&log, plain(&[("other", &"b".repeat(3000))]));
+    let position = log_of(&log).segment_of(2)?.end();
+    send(&log, marker((1, 0), 0, Outcome::Aborted));
+    send_in(&log, 1, (1, 0, 1), &[("last", "c")]);
+    send(&log, marker((1, 0), 1, Outcome::Committed));
+    log_of(&log).sync()?;
+    let disk = disk.after_kill();
+    disk.flip_bit("/tail-3", u64::from(position) + 50, 0)?;
+    Ok((options, disk))
+}
+
+/// The offsets of the records that a reader gets, and the error with which it ends.
+fn offsets_and_error(reader: Reader) -> (Vec<u64>, Option<ErrorKind>) {
+    let mut offsets = Vec::new();
+    for records in reader {
+        match records {
+            Ok(records) => offsets.extend(records.iter().map(|record| record.offset())),
+            Err(error) => return (offsets, Some(error.kind())),
+        }
+    }
+    (offsets, None)
+}
+
+#[test]
+fn a_damaged_marker_exposes_no_aborted_record() -> Result<()> {
+    const CORRUPT: Option<ErrorKind> = Some(ErrorKind::Corrupt);
+    let (options, disk) = with_damaged_marker()?;
+    let follower = options.clone().open_with(disk.root(), None)?;
+    let writer = options.clone().open_in(disk.root())?;
+    // The file `producers` gets what the replay has found.
+    save(&mut log_of(&writer).lock_upkeep())?;
+    let restarted = options.open_in(disk.after_kill().root())?;
+    for log in [follower, writer, restarted] {
+        assert_eq!(offsets_and_error(log.read(0)), (vec![0], CORRUPT));
+        assert_eq!(offsets_and_error(log.read(4)), (vec![4], None));
+        let uncommitted = log.read(0).isolation(Isolation::ReadUncommitted);
+        assert_eq!(offsets_and_error(uncommitted), (vec![0, 1, 2], CORRUPT));
+        let committed = FetchLimits {
+            isolation: Isolation::ReadCommitted,
+            ..FetchLimits::about(usize::MAX)
+        };
+        let error = log_of(&log).fetch(1, committed).err();
+        assert_eq!(error.map(|error| error.kind()), CORRUPT);
+    }
+    Ok(())
+}
+
+#[test]
+fn records_whose_marker_is_damaged_replace_no_others() -> Result<()> {
+    let (options, disk) = with_damaged_marker()?;
+    let options = options.adjust(|settings| settings.compaction(Compaction::ByKey(HOUR)));
+    let log = options.open_in(disk.root())?;
+    let compacted = log.maintain();
+    assert_eq!(offsets_and_error(log.read(0)).0, [0]);
+    assert_eq!(compacted.unwrap_err().kind(), ErrorKind::Corrupt);
+    log.delete_records(4)?;
+    assert_eq!(offsets_and_error(log.read(4)), (vec![4], None));
+    Ok(())
+}
+
+#[test]
+fn a_repair_leaves_out_records_whose_marker_may_be_lost() -> Result<()> {
+    let ((options, disk), copy) = (with_damaged_marker()?, SimDisk::new(2));
+    let lost = crate::log::repair::repair(disk.root(), copy.root(), &mut |_| ())?;
+    let log = options.open_in(copy.root())?;
+    assert_eq!(offsets_and_error(log.read(0)), (vec![0, 2, 4], None));
+    assert_eq!(lost, [1..2, 3..4]);
+    Ok(())
+}
+
+#[test]
+fn the_file_counts_against_the_disk_limit() -> Result<()> {
+    const LIMIT: u64 = 1 << 20;
+    let options = Broker::options().maintenance(Maintenance::Manual);
+    let (options, disk) = (options.disk_bytes_max(LIMIT), SimDisk::new(1));
+    let broker = options.clone().open_in(disk.root())?;
+    let log = broker
+        .create_topic("orders", TopicOptions::new())?
+        .partition(0)?;
+    for id in 0..2000 {
+        send(&log, idempotent((id, 0, 0), &[("", "a")]));
+    }
+    log.delete_records(2000)?;
+    let copy = disk.after_kill();
+    for (broker, disk) in [(broker, disk), (options.open_in(copy.root())?, copy)] {
+        let log = broker.topic("orders")?.partition(0)?;
+        while log.append([Record::new(&[0; 10_000])]).wait().is_ok() {}
+        let bytes: u64 = disk.files().iter().map(|(_, len)| len).sum();
+        assert!((LIMIT / 2..LIMIT + (20 << 10)).contains(&bytes), "{bytes}");
+    }
+    Ok(())
+}
