@@ -35,6 +35,12 @@ impl World {
         }
     }
 
+    /// A broker that has just restarted has not.
+    fn has_opened_its_shards(&self, number: u32) -> bool {
+        let node = self.node(number);
+        (CATALOG..=*data_shards().end()).all(|shard| node.shards.get(shard).is_some())
+    }
+
     fn producer_ids(&self, number: u32) -> [Vec<i64>; 2] {
         let shard = self.node(number).shards.get(shard_of(ORDERS, 0)).unwrap();
         let in_state = shard.machine.state().shard.logs[&(ORDERS, 0)]
@@ -80,7 +86,7 @@ fn each_batch_is_stored_once_whatever_happens_to_the_brokers() {
                             world.net.0.lock().cut.clear();
                             world.restart(&[victim], after_crash).await;
                         }
-                        2 => world.checkpoint(victim),
+                        2 if world.has_opened_its_shards(victim) => world.checkpoint(victim),
                         _ => {}
                     }
                     assert_eq!(world.send_repeatedly(&batch, condition).await, end);
