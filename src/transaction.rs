@@ -127,7 +127,7 @@ impl TransactionOptions {
     fn init(&self, current: Option<ProducerEpoch>) -> Result<ProducerEpoch> {
         let Self { broker, id, .. } = self;
         broker.check()?;
-        block_on(broker.init_transactional_id(id, self.timeout, Origin::Broker, current))
+        block_on(broker.init_transactional_id(id, self.timeout, Origin::Broker, current, None))
     }
 }
 
@@ -195,7 +195,7 @@ impl TransactionalProducer {
 
     fn change(&self, action: TransactionAction) -> Result<()> {
         let TransactionOptions { broker, id, .. } = &self.options;
-        block_on(broker.change_transaction(id, action))
+        block_on(broker.change_transaction(id, action, None))
     }
 }
 
@@ -366,7 +366,8 @@ impl Transaction<'_> {
             return Ok(());
         }
         let TransactionOptions { broker, id, .. } = &producer.options;
-        let ended = block_on(broker.end_transaction(id, producer.producer, Outcome::Committed));
+        let end = broker.end_transaction(id, producer.producer, Outcome::Committed, None);
+        let ended = block_on(end);
         // Only a refusal of the coordinator has a reason.
         ended.map_err(|error| match error.reason() {
             Some(_) => error,

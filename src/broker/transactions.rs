@@ -21,8 +21,8 @@
 use super::transaction_log::{TRANSACTIONS_TOPIC, TransactionLog};
 use super::{Broker, Inner};
 use crate::coordinator::{
-    Init, Origin, ProducerEpoch, Status, TransactionAction, TransactionCommand, TransactionKey,
-    TransactionState, TransactionTimers, Transactions, replaced_producer,
+    Command, Init, Origin, ProducerEpoch, Status, TransactionAction, TransactionCommand,
+    TransactionKey, TransactionState, TransactionTimers, Transactions, replaced_producer,
 };
 use crate::error::{Reason, unless};
 use crate::health::Activity;
@@ -34,6 +34,7 @@ use crate::topology::Topics;
 use crate::wait::block_on;
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
@@ -210,10 +211,15 @@ impl Broker {
 
     /// Lets the coordinator apply an action. On a broker that works alone, the change is not
     /// durable before [`Broker::sync_transaction`].
+    ///
+    /// A cluster applies it only in `leader_epoch`, if that is set. A remote client repeats its
+    /// request at the next coordinator. Its first attempt names no transaction, so if that arrived
+    /// late, it would change or commit the client's next one.
     pub(crate) async fn change_transaction(
         &self,
         id: &Arc<str>,
         action: TransactionAction,
+        leader_epoch: Option<u32>,
     ) -> Result<()> {
         self.check_writable()?;
         let groups = match action {
@@ -228,7 +234,13 @@ impl Broker {
             action,
         };
         if self.is_replicated() {
-            return groups.submit_transaction(command)?.await;
+            let receipt = match leader_epoch {
+                Some(epoch) => {
+                    groups.submit_remote(Command::Transaction(command), BTreeMap::new(), epoch)
+                }
+                None => groups.submit_transaction(command)?,
+            };
+            return receipt.await;
         }
         self.open_transaction_log()?;
         let offsets = groups.submit_transaction(command)?;
@@ -262,6 +274,8 @@ impl Broker {
 impl Broker {
     /// Gives a transactional id to a producer. That fences its last holder, and aborts what is open.
     ///
+    /// `leader_epoch` is as for [`Broker::change_transaction`].
+    ///
     /// # Errors
     /// `Fenced` if `current` has a successor. `InvalidInput` for a wrong id or timeout.
     pub(crate) async fn init_transactional_id(
@@ -270,6 +284,7 @@ impl Broker {
         timeout: Duration,
         origin: Origin,
         current: Option<ProducerEpoch>,
+        leader_epoch: Option<u32>,
     ) -> Result<ProducerEpoch> {
         // Clients in JavaScript can represent 53 bits.
         let token = self.fork_random().i64(0..1 << 53);
@@ -280,7 +295,10 @@ impl Broker {
             current,
         });
         let mut attempts = 1;
-        while let Err(error) = self.change_transaction(id, init.clone()).await {
+        while let Err(error) = self
+            .change_transaction(id, init.clone(), leader_epoch)
+            .await
+        {
             if error.reason() != Some(Reason::ConcurrentTransaction)
                 || attempts == INIT_ATTEMPTS_MAX
             {
@@ -306,6 +324,8 @@ impl Broker {
 
     /// Commits or aborts the open transaction of a producer. Its records have to be durable.
     ///
+    /// `leader_epoch` is as for [`Broker::change_transaction`].
+    ///
     /// # Errors
     /// The coordinator has refused the decision, or it may not be durable. A failure after that
     /// only shows in the broker's health, because the timers finish the transaction.
@@ -314,9 +334,10 @@ impl Broker {
         id: &Arc<str>,
         producer: ProducerEpoch,
         outcome: Outcome,
+        leader_epoch: Option<u32>,
     ) -> Result<()> {
         let decision = TransactionAction::End(producer, outcome);
-        self.change_transaction(id, decision).await?;
+        self.change_transaction(id, decision, leader_epoch).await?;
         self.sync_transaction(id)?;
         if let Err(error) = self.finish_transaction(id).await {
             self.monitor().failed_once(Activity::Commit, &error);
@@ -352,7 +373,7 @@ impl Broker {
     async fn abort_or_finish(&self, id: &Arc<str>, key: TransactionKey) -> Result<()> {
         if self.timeout_if_open(id, key)?.is_some() {
             let abort = TransactionAction::Abort(key);
-            self.change_transaction(id, abort).await?;
+            self.change_transaction(id, abort, None).await?;
         }
         self.finish_transaction(id).await
     }
@@ -373,10 +394,10 @@ impl Broker {
         let has_offsets = marker.outcome == Outcome::Committed && !transaction.offsets.is_empty();
         if has_offsets {
             let publish = TransactionAction::PublishOffsets(key);
-            self.change_transaction(id, publish).await?;
+            self.change_transaction(id, publish, None).await?;
         }
         let complete = TransactionAction::Complete(key);
-        self.change_transaction(id, complete).await?;
+        self.change_transaction(id, complete, None).await?;
         // Markers can be repeated after a crash. But offsets would replace later commits.
         if has_offsets {
             self.sync_transaction(id)

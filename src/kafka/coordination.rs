@@ -30,7 +30,7 @@ pub(crate) struct Coordination<'a> {
     pub(crate) call: &'a Call,
     pub(crate) groups: Arc<Groups>,
     /// The leader epoch in which this broker coordinates.
-    epoch: u32,
+    pub(crate) epoch: u32,
 }
 
 impl<'a> Coordination<'a> {

@@ -78,7 +78,7 @@ impl<'a> ProducerCall<'a> {
     /// Returns when the change is applied and durable.
     async fn submit(&self, action: TransactionAction) -> Answer<()> {
         let broker = self.coordination.call.broker();
-        let change = broker.change_transaction(&self.id, action);
+        let change = broker.change_transaction(&self.id, action, Some(self.coordination.epoch));
         self.coordination.run(change).await?;
         broker.sync_transaction(&self.id).map_err(to_refusal)
     }
@@ -106,8 +106,8 @@ pub(crate) async fn init_transactional_id(
             _ => refuse!(INVALID_REQUEST, "expected a producer id and its epoch"),
         };
         let timeout = Duration::from_millis(request.transaction_timeout_ms.try_into().unwrap_or(0));
-        let broker = call.broker();
-        let init = broker.init_transactional_id(&id, timeout, Origin::Client, current);
+        let (broker, epoch) = (call.broker(), Some(coordination.epoch));
+        let init = broker.init_transactional_id(&id, timeout, Origin::Client, current, epoch);
         coordination.run(init).await
     };
     let answer: Answer<_> = init.await;
@@ -287,7 +287,8 @@ pub(crate) async fn end_txn(call: Call, request: EndTxnRequest) -> EndTxnRespons
     let end = async {
         let ProducerCall { coordination, id } =
             ProducerCall::begin(&call, &request.transactional_id).await?;
-        let end = call.broker().end_transaction(&id, producer, outcome);
+        let epoch = Some(coordination.epoch);
+        let end = call.broker().end_transaction(&id, producer, outcome, epoch);
         coordination.run(end).await
     };
     let error_code = fencing_code(&call, 2, &end.await);

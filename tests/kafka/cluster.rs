@@ -391,6 +391,34 @@ fn a_transaction_is_committed_at_the_next_coordinator() {
 }
 
 #[test]
+fn a_commit_that_was_stuck_in_the_old_coordinator_does_not_end_the_next_transaction() {
+    let three = Three::start(3);
+    let old = three.coordinator();
+    let mut producer = Producer::new(three.client(old), 600_000);
+    three.open_transaction(&mut producer, 0, 1);
+    three.cut_off.store(old as u32, SeqCst);
+    assert_eq!(producer.end(true), 16, "it cannot reach a majority");
+
+    let end = |producer: &mut Producer, committed: bool| {
+        wait_for("a coordinator to respond", || {
+            producer.client = three.client(three.coordinator());
+            Some(producer.end(committed)).filter(|code| ![15, 16].contains(code))
+        })
+    };
+    assert_eq!(end(&mut producer, true), 0);
+    three.open_transaction(&mut producer, 3, 2);
+
+    // This command is applied after the one that was stuck.
+    three.cut_off.store(0, SeqCst);
+    let returned = &three.brokers[old as usize - 1];
+    returned
+        .reset_group_offsets("after", [(("orders", 0), 0)])
+        .unwrap();
+    assert_eq!(end(&mut producer, false), 0);
+    wait_for_counts(returned, 3);
+}
+
+#[test]
 fn the_next_coordinator_aborts_the_transaction_of_a_closed_broker() {
     let three = Three::start(3);
     let old = three.coordinator();
