@@ -228,10 +228,21 @@ impl Broker {
             }
             _ => self.check().map(|()| &self.inner.groups)?,
         };
+        // If the catalog's leader runs no server, the coordinator can change within an epoch. So
+        // what belongs to the open transaction also names it.
+        let seen = match action {
+            TransactionAction::End(..) | TransactionAction::AddOffsets(..)
+                if leader_epoch.is_some() && self.is_replicated() =>
+            {
+                groups.read_transactions(|all| all.get(id).map(TransactionState::key))
+            }
+            _ => None,
+        };
         let command = TransactionCommand::Change {
             id: id.clone(),
             time: self.clock().timestamp().as_millis(),
             action,
+            seen,
         };
         if self.is_replicated() {
             let receipt = match leader_epoch {

@@ -77,6 +77,9 @@ pub(crate) enum TransactionCommand {
         id: Arc<str>,
         time: Millis,
         action: TransactionAction,
+        /// If this is set, the change is refused unless that is still the id's latest transaction.
+        #[serde(default)]
+        seen: Option<TransactionKey>,
     },
     /// Forgets the ids that have nothing unfinished, and were last changed before this time of day.
     Expire { before: Millis },
@@ -374,7 +377,16 @@ impl Coordinator {
         now: Millis,
     ) -> Result<()> {
         match command {
-            TransactionCommand::Change { id, time, action } => {
+            TransactionCommand::Change {
+                id,
+                time,
+                action,
+                seen,
+            } => {
+                if seen.is_some() && *seen != self.transactions.get(id).map(TransactionState::key) {
+                    // The sender was behind, or its command is late. A client that still waits retries.
+                    return Err(unfinished());
+                }
                 let changed = self.changed_transaction(id, action, *time, facts_of, now)?;
                 let old = self.transactions.get(id);
                 let Some(mut changed) = changed.filter(|it| Some(it) != old) else {
@@ -633,5 +645,49 @@ impl TransactionTimers {
     pub(crate) fn next_deadline(&self) -> Duration {
         let deadlines = self.deadlines.values().map(|(.., deadline)| *deadline);
         deadlines.fold(self.next_expiry, Duration::min)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn change(
+        coordinator: &mut Coordinator,
+        action: TransactionAction,
+        seen: Option<TransactionKey>,
+    ) -> Result<()> {
+        let command = TransactionCommand::Change {
+            id: "copier".into(),
+            time: 0,
+            action,
+            seen,
+        };
+        coordinator.apply_to_transactions(&command, &|_| None, 0)
+    }
+
+    #[test]
+    fn a_late_commit_does_not_end_the_next_transaction() -> Result<()> {
+        let coordinator = &mut Coordinator::default();
+        let state = |it: &Coordinator| it.transactions.get("copier").unwrap().clone();
+        let init = Init {
+            token: 7,
+            timeout: TIMEOUT_MAX,
+            origin: Origin::Client,
+            current: None,
+        };
+        change(coordinator, TransactionAction::Init(init), None)?;
+        let producer = state(coordinator).producer;
+        let open = TransactionAction::AddPartitions(producer, Vec::new());
+        let commit = TransactionAction::End(producer, Outcome::Committed);
+
+        change(coordinator, open.clone(), None)?;
+        let first = state(coordinator).key();
+        change(coordinator, commit.clone(), Some(first))?;
+        change(coordinator, TransactionAction::Complete(first), None)?;
+        change(coordinator, open, None)?;
+        assert!(change(coordinator, commit, Some(first)).is_err());
+        assert_eq!(state(coordinator).status, Status::Open);
+        Ok(())
     }
 }
