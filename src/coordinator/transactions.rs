@@ -29,6 +29,8 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The most transactional ids.
 const IDS_MAX: usize = 100_000;
+/// The longest transactional id. Each broker keeps all ids in its memory.
+const ID_LEN_MAX: usize = 1024;
 /// This many are forgotten at once at the limit, because finding the oldest visits all of them.
 const EVICTED_COUNT: usize = IDS_MAX / 10;
 /// Limits the partitions and offsets of one transaction, as [`TransactionState::len`] counts them.
@@ -529,10 +531,11 @@ impl Coordinator {
 }
 
 fn ensure_valid(id: &str, init: &Init) -> Result<()> {
-    if ensure_group_name(id).is_err() {
+    if id.len() > ID_LEN_MAX || ensure_group_name(id).is_err() {
         bail!(
             InvalidInput,
-            "{id:?} is no transactional id: it needs 1 to 32,767 bytes, and no control characters"
+            "{id:?} is no transactional id: it needs 1 to {ID_LEN_MAX} bytes, and no control \
+             characters"
         );
     }
     if init.timeout.is_zero() || init.timeout > TIMEOUT_MAX {

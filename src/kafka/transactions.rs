@@ -120,7 +120,7 @@ pub(crate) async fn add_partitions_to_txn(
 ) -> AddPartitionsToTxnResponse {
     let transaction = ProducerCall::begin(&call, &request.v3_and_below_transactional_id).await;
     let mut response = AddPartitionsToTxnResponse::default();
-    let (mut added, mut is_complete) = (Vec::new(), true);
+    let (mut added, mut is_complete) = (BTreeSet::new(), true);
     for sent in &request.v3_and_below_topics {
         let topic = transaction.as_ref().map_err(Clone::clone).and_then(|_| {
             let topic = call.topic(&sent.name, Operation::Write)?;
@@ -153,7 +153,7 @@ pub(crate) async fn add_partitions_to_txn(
                 id: request.v3_and_below_producer_id,
                 epoch: request.v3_and_below_producer_epoch,
             };
-            let add = TransactionAction::AddPartitions(producer, added);
+            let add = TransactionAction::AddPartitions(producer, Vec::from_iter(added));
             fencing_code(&call, 2, &transaction.submit(add).await)
         }
         _ => codes::OPERATION_NOT_ATTEMPTED,
