@@ -502,6 +502,7 @@ impl Groups {
         self.host.get_or_init(|| host);
     }
 
+    #[cfg(feature = "cluster")]
     pub(crate) fn coordinator(&self) -> &Arc<Mutex<Coordinator>> {
         &self.coordinator
     }
