@@ -259,16 +259,23 @@ impl Coordinator {
         if commit.member.is_none() {
             self.ensure_no_members(group)?;
         }
-        for entry in self.accepted_entries(commit, facts_of)? {
+        for (partition, committed) in self.accepted_entries(commit, facts_of)? {
             self.offsets
-                .insert(group, entry.partition, entry.committed, &mut self.events);
+                .insert(group, partition, committed, &mut self.events);
         }
         self.renew(group, now);
         Ok(())
     }
 
     /// Checks the entries of a commit, and returns those that count.
-    fn accepted_entries(&self, commit: &Commit, facts_of: FactsOf<'_>) -> Result<Vec<CommitEntry>> {
+    ///
+    /// If a partition has several, only the last one counts. The store relies on one event for each
+    /// partition, because it knows only the records before the last offset.
+    fn accepted_entries(
+        &self,
+        commit: &Commit,
+        facts_of: FactsOf<'_>,
+    ) -> Result<BTreeMap<TopicPartition, Committed>> {
         let group = &commit.group;
         ensure_group_name(group)?;
         if matches!(commit.kind, CommitKind::Remote { .. })
@@ -280,7 +287,7 @@ impl Coordinator {
                 "{GROUPS_MAX} groups have offsets, which is the limit"
             );
         }
-        let mut accepted = Vec::with_capacity(commit.entries.len());
+        let mut accepted = BTreeMap::new();
         for entry in &commit.entries {
             let len = entry.committed.offset.metadata.len();
             if len > METADATA_LEN_MAX {
@@ -290,7 +297,9 @@ impl Coordinator {
                 );
             }
             match (self.check_entry(commit, entry, facts_of), commit.kind) {
-                (Ok(()), _) => accepted.push(entry.clone()),
+                (Ok(()), _) => {
+                    accepted.insert(entry.partition.clone(), entry.committed.clone());
+                }
                 (Err(_), CommitKind::Start) => {}
                 (Err(error), CommitKind::Automatic) if error.kind() == ErrorKind::NotFound => {}
                 (Err(error), _) => return Err(error),

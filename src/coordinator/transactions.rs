@@ -448,9 +448,9 @@ impl Coordinator {
                 if commit.member.is_none() && new.origin == Origin::Broker {
                     self.ensure_no_members(&commit.group)?;
                 }
-                for entry in self.accepted_entries(commit, facts_of)? {
+                for (partition, committed) in self.accepted_entries(commit, facts_of)? {
                     let offsets = new.offsets.entry(commit.group.clone()).or_default();
-                    offsets.insert(entry.partition, entry.committed);
+                    offsets.insert(partition, committed);
                 }
             }
             TransactionAction::End(producer, outcome) => {

@@ -171,6 +171,25 @@ fn commits_are_stored_although_more_follow() {
 }
 
 #[test]
+fn a_commit_that_repeats_a_partition_waits_for_its_records() {
+    let world = World::new();
+    let log = world.topic("t", 1).partition(0).unwrap();
+    let options = world.member("t").read_level(Durability::Written);
+    let mut consumer = options.build().unwrap();
+    consumer.poll(NOW).unwrap();
+    log.append_with(Durability::Written, [Record::new("x"); 2])
+        .wait()
+        .unwrap();
+    assert_eq!(log.durable_offset(), 0);
+    consumer
+        .commit_offsets([(("t", 0), 1), (("t", 0), 2)])
+        .wait()
+        .unwrap();
+    assert_eq!(log.durable_offset(), 2);
+    assert_eq!(world.committed("t", 0), Some(2));
+}
+
+#[test]
 fn a_commit_does_not_wait_for_later_ones() {
     let disk = SimDisk::new(1);
     let broker = Broker::options().open_in(disk.root()).unwrap();
