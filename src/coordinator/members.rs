@@ -388,8 +388,10 @@ impl Members {
             self.join_round(id);
             return Ok(());
         };
-        // Nothing is reserved for a late member.
+        // Nothing is reserved for a late member. And if an assignment is due, a running assignor
+        // would name the old member, so its result must not count.
         if old.presence == Presence::Late
+            || self.is_assignment_due()
             || old.profile.subscription.topics != profile.subscription.topics
             || old.profile.assignors != profile.assignors
         {

@@ -129,6 +129,30 @@ fn an_assignor_that_has_failed_once_is_asked_again() {
 }
 
 #[test]
+fn a_static_member_may_return_while_the_assignor_runs() {
+    let world = World::new();
+    world.topic("t", 2);
+    let anna = world
+        .member("t")
+        .assignor(Assignor::custom("last", |members, partitions| {
+            vec![members.len() - 1; partitions.len()]
+        }))
+        .group_instance_id("anna")
+        .session_timeout(10 * SECOND);
+    drop(anna.clone().build().unwrap());
+    let returning = Mutex::new(Some(anna));
+    let assignor = Assignor::custom("last", move |members, partitions| {
+        if let Some(anna) = returning.lock().unwrap().take() {
+            drop(anna.build().unwrap());
+        }
+        vec![members.len() - 1; partitions.len()]
+    });
+    let mut member = world.member("t").assignor(assignor).build().unwrap();
+    member.poll(NOW).unwrap();
+    assert_eq!(partitions(&member), [0, 1]);
+}
+
+#[test]
 fn a_member_that_leaves_takes_over_nothing() {
     let world = World::new();
     world.topic("t", 2);
