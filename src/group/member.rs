@@ -276,7 +276,10 @@ impl Member {
         view.owned.retain(|it| !state.released.contains_key(&it.0));
         view.revoked.retain(|it| !state.released.contains_key(it));
         // If the consumer does not release these partitions now, it hears of them again.
-        if !self.inbox.has_news.swap(!view.revoked.is_empty(), SeqCst) {
+        let must_release = !view.revoked.is_empty();
+        let had_news = self.inbox.has_news.swap(must_release, SeqCst);
+        // In a cluster, a poll can see a change before its event, which then wakes nobody.
+        if !had_news && !must_release {
             return Ok(Step::Return(None));
         }
         let late_by = state.timer.late_by;

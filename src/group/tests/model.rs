@@ -5,7 +5,9 @@
 
 use super::{names, partition};
 use crate::clock::{Clock, Timestamp};
-use crate::coordinator::{Command, Host, Ownership, SessionTimers, Subscription, TopicFacts};
+use crate::coordinator::{
+    Action, Command, Host, Ownership, SessionTimers, Subscription, TopicFacts,
+};
 use crate::group::{Assignor, Groups, Member, MemberOptions, Topics};
 use crate::partition::Partition;
 use crate::replication::{self, Done, Replication};
@@ -455,4 +457,60 @@ fn a_partition_has_one_owner_whoever_comes_and_goes() {
 #[test]
 fn a_partition_has_one_owner_although_commands_are_late_or_lost() {
     run("groups of a cluster beside a model", true);
+}
+
+#[test]
+fn a_poll_returns_a_revocation_whose_event_is_still_to_come() {
+    let mut model = Model::new(true);
+    let facts = TopicFacts {
+        id: 1,
+        partition_count: 2,
+    };
+    model.topics.0.lock().insert("t".into(), facts);
+    let group = model.groups.group("g").unwrap();
+    let [first, second] = [(); 2].map(|()| {
+        let options = MemberOptions {
+            instance_id: None,
+            client_id: "annals".into(),
+            subscription: Subscription {
+                topics: names("t"),
+                is_by_rule: false,
+            },
+            assignors: vec![Assignor::Range],
+            poll_interval_max: POLL_INTERVAL,
+            session_timeout: SESSION,
+            waker: Arc::<Woken>::default().into(),
+        };
+        Member::join(&group, options).unwrap()
+    });
+    let settle = |model: &mut Model, member: &Arc<Member>| {
+        for _ in 0..5 {
+            while model.complete_one() {}
+            member.poll().unwrap();
+        }
+    };
+    settle(&mut model, &first);
+    model.pass(SESSION);
+    settle(&mut model, &second);
+    // Both become late. The first one returns and spares the other, so each of its polls looks at
+    // the coordinator.
+    model.pass(POLL_INTERVAL - SESSION / 2);
+    model.pass(SESSION);
+    settle(&mut model, &first);
+
+    let resume = Command::Member {
+        group: "g".into(),
+        member: second.id(),
+        action: Action::Resume,
+    };
+    model.apply(&resume).unwrap();
+    let mut coordinator = model.groups.coordinator.lock();
+    let assign = Command::Assign {
+        group: "g".into(),
+        epoch: coordinator.members("g").unwrap().epoch(),
+        targets: BTreeMap::from([(second.id(), vec![partition("t", 0), partition("t", 1)])]),
+    };
+    coordinator.apply(&assign, &|_| None, 0).unwrap();
+    drop(coordinator);
+    assert_eq!(first.poll().unwrap().unwrap().revoked, [partition("t", 0)]);
 }
