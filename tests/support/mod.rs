@@ -49,6 +49,7 @@ impl Adjust for PartitionOptions {
 }
 
 /// An empty disk for a suite with seeds. One in three has the rules of Windows.
+#[cfg(feature = "sim")]
 pub fn any_disk(seed: u64) -> annals::disk::SimDisk {
     match seed % 3 {
         2 => annals::disk::SimDisk::windows(seed),
