@@ -43,7 +43,7 @@ impl Consumer {
     /// A commit that is refused for one partition changes no other partition.
     ///
     /// To stop in the middle of a poll, use [`commit_through`](Self::commit_through), or read with
-    /// a [`RecordStream`], which commits only what was acknowledged.
+    /// a [`RecordStream`](crate::RecordStream), which commits only what was acknowledged.
     ///
     #[doc = example!(consumer)]
     /// consumer.poll(Duration::ZERO)?;
