@@ -428,3 +428,37 @@ fn a_power_cut_takes_no_topics_that_a_killed_process_has_left() {
         }
     }
 }
+
+/// The first records of two partitions are only in the journal. One replay is killed, and the power
+/// is cut during the next one.
+#[test]
+fn a_replay_can_be_interrupted_twice() -> Result<()> {
+    let (disk, clock) = (SimDisk::new(1), clock());
+    let broker = open(&disk, &clock)?;
+    let orders = broker.create_topic("orders", TopicOptions::new().partitions(2))?;
+    let producer = broker.producer().build()?;
+    for partition in 0..2 {
+        drop(producer.send_to(&orders, partition, Record::new("a"))?);
+    }
+    producer.flush().wait()?;
+    let replay = |disk: &SimDisk| -> Result<u64> {
+        let broker = open(disk, &clock)?;
+        let orders = broker.topic("orders")?;
+        Ok(orders.partition(0)?.log_end_offset() + orders.partition(1)?.log_end_offset())
+    };
+    for killed_after in 0..25 {
+        for cut_after in 0..25 {
+            for _ in 0..size(1, 10, 100) {
+                let first = disk.after_power_cut();
+                first.stop_after(killed_after);
+                let _ = replay(&first);
+                let second = first.after_kill();
+                second.stop_after(cut_after);
+                let _ = replay(&second);
+                let count = replay(&second.after_power_cut());
+                assert_eq!(count?, 2, "{killed_after}, {cut_after}");
+            }
+        }
+    }
+    Ok(())
+}

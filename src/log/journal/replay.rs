@@ -124,6 +124,8 @@ impl SegmentWrites {
         file.sync()?;
         drop(file);
         if let Name::New(sequence) = name {
+            // A killed process may have synced the content of `state`, but not its name.
+            directory.sync()?;
             directory.rename(&name.to_string(), &Name::Tail(sequence).to_string())?;
         }
         if self.has_header() || matches!(name, Name::New(_)) {
