@@ -861,10 +861,18 @@ async fn run(seed: u64) -> Summary {
         missing.is_empty(),
         "no member has worked on {missing:?}: {group:?}"
     );
-    let has_lag = group
-        .partitions
-        .iter()
-        .any(|partition| partition.lag() != Some(0));
+    // A broker without a replica would have to ask the leader for the end, which blocks.
+    let end_of = |number: u32| {
+        let ends = (1..=count).map(|broker| {
+            let orders = world.broker(broker).topic("orders").unwrap();
+            orders.open_partition(number).unwrap().known_offsets().end
+        });
+        ends.max()
+    };
+    let has_lag = group.partitions.iter().any(|known| {
+        let committed = known.committed.as_ref().map(|committed| committed.offset);
+        committed != end_of(known.partition.partition)
+    });
     assert!(!has_lag, "commits are missing: {group:?}");
     assert!(
         history.len() > 200,
