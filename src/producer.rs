@@ -821,22 +821,23 @@ impl OpenBatch {
     /// waits, so the caller may hold the producer's lock.
     #[inline(always)]
     fn try_push(&self, record: &Record<'_>, batch_bytes: usize) -> Option<Receipt> {
-        let lacks_key = || record.key.is_none() && self.log.needs_keys();
-        if self.options.linger.is_zero()
-            || self.log.is_replicated()
-            || record.bytes_len() > SMALL_RECORD_LEN
-            || lacks_key()
-        {
+        if self.options.linger.is_zero() || record.bytes_len() > SMALL_RECORD_LEN {
+            return None;
+        }
+        let log = self.log.local_log()?;
+        if record.key.is_none() && log.settings.needs_keys() {
             return None;
         }
         let (mut state, timer) = (self.state.try_lock()?, self.options.broker.timer());
         let has_room = state.batch.framed_len() + record.framed_len_max()
-            < batch_bytes.min(self.log.batch_bytes_max());
+            < batch_bytes.min(log.settings.batch_bytes_max());
         // If `sent` is set, the batch's first record has already scheduled the append.
         let sent = state
             .sent
             .as_ref()
-            .filter(|_| has_room && state.error.unreported.is_none() && !self.log.has_failed())?
+            .filter(|_| {
+                has_room && state.error.unreported.is_none() && !log.health.refuses_writes()
+            })?
             .clone();
         let number = state.batch.len() as u32;
         state.batch.push_at(record, timer.clock.timestamp());

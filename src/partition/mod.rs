@@ -1025,6 +1025,15 @@ impl Partition {
         }
     }
 
+    /// The log, if this process writes it. A hot path asks once, and not for each of its checks.
+    #[inline(always)]
+    pub(crate) fn local_log(&self) -> Option<&Log> {
+        match &self.0 {
+            Target::Local(log) => Some(log),
+            Target::Follower(_) | Target::Routed(_) => None,
+        }
+    }
+
     #[inline]
     fn live_settings(&self) -> &LiveSettings {
         match &self.0 {
