@@ -174,7 +174,8 @@ thread_local! {
 /// millisecond may have ended.
 #[inline]
 fn time_of_day() -> Timestamp {
-    let (last, end) = LAST.get();
+    // Unlike `get`, this is always inlined. It cannot fail, because the value has no destructor.
+    let (last, end) = LAST.try_with(Cell::get).unwrap_or((Timestamp(0), 0));
     // If the counter was set back, the difference is large as well.
     if end != 0 && end.wrapping_sub(ticks()) < NANOS_PER_MILLI {
         last
