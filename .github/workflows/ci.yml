@@ -20,7 +20,7 @@ concurrency:
 jobs:
   checks:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 90
     container:
       # The instruction counts and the lints of clippy depend on the version of Rust.
       image: rust:1.95-bookworm
