@@ -145,6 +145,11 @@ mod macros;
 #[macro_use]
 mod error;
 
+// Before the modules that use its macros.
+#[cfg(feature = "kafka")]
+#[macro_use]
+mod protocol;
+
 mod backup;
 mod broker;
 mod clock;

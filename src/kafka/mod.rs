@@ -23,13 +23,6 @@
 //     coordination  the way of such a function to the coordinator of the groups
 //     call          what such a function can use: the broker, the client, permissions, a timeout
 //     leaders  options  users  access  tls  memory
-//     scram  codes  wire
-//                   the protocol itself. These know nothing of a server
-
-#[macro_use]
-mod wire;
-#[macro_use]
-mod codes;
 
 mod access;
 mod apis;
@@ -49,12 +42,14 @@ mod options;
 mod produce;
 mod replicas;
 mod sasl;
-mod scram;
+
 mod server;
 mod tls;
 mod topics;
 mod transactions;
 mod users;
+
+use crate::protocol::{codes, scram, wire};
 
 pub use access::{Access, Operation, Resource};
 #[cfg(fuzzing)]

@@ -3,7 +3,7 @@
 use crate::kafka::access::{Operation, Resource};
 use crate::kafka::call::Call;
 use crate::kafka::codes::{Answer, code, outcome};
-use crate::kafka::configs::TopicConfig;
+
 use crate::kafka::leaders::ClusterView;
 use crate::kafka::wire::create_partitions_request::CreatePartitionsTopic;
 use crate::kafka::wire::create_partitions_response::CreatePartitionsTopicResult;
@@ -20,6 +20,7 @@ use crate::kafka::wire::{
     StrBytes, Uuid, to_i32, to_i64, to_uuid,
 };
 use crate::log::OffsetQuery;
+use crate::protocol::configs::TopicConfig;
 use crate::receipt::Durability;
 use crate::settings::TopicOptions;
 use crate::topic::Topic;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 const MODULES: &[&str] = &[
     "http",
     "kafka",
+    "protocol",
     "cluster",
     "backup",
     "streams",

@@ -3,7 +3,7 @@
 //! The names and numbers are those of the "Kafka protocol guide".
 
 use crate::error::Reason;
-use crate::kafka::wire::StrBytes;
+use crate::protocol::wire::StrBytes;
 use crate::{Error, ErrorKind};
 
 /// A message is cut to this many characters. It may quote a long name that the client has sent.
@@ -197,7 +197,7 @@ pub(crate) fn code<T>(answer: &Answer<T>) -> i16 {
 /// A [`Refusal`] from the name of a code and a format string.
 macro_rules! refusal {
     ($code:ident, $($message:tt)+) => {
-        $crate::kafka::codes::Refusal::new($crate::kafka::codes::$code, format_args!($($message)+))
+        $crate::protocol::codes::Refusal::new($crate::protocol::codes::$code, format_args!($($message)+))
     };
 }
 

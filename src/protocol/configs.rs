@@ -1,0 +1,365 @@
+//! The settings of topics, under Kafka's names.
+
+use crate::protocol::codes::Answer;
+use crate::protocol::wire::describe_configs_response::DescribeConfigsResourceResult as Entry;
+use crate::record::TimestampSource;
+use crate::settings::{FlatOptions, Retention, TopicOptions};
+use std::time::Duration;
+
+/// The types of resources.
+pub(crate) const TOPIC: i8 = 2;
+pub(crate) const BROKER: i8 = 4;
+
+/// Where a value comes from.
+pub(crate) const SOURCE_TOPIC: i8 = 1;
+pub(crate) const SOURCE_BROKER: i8 = 4;
+const SOURCE_DEFAULT: i8 = 5;
+
+/// The operations of IncrementalAlterConfigs.
+pub(crate) const SET: i8 = 0;
+pub(crate) const DELETE: i8 = 1;
+const APPEND: i8 = 2;
+const SUBTRACT: i8 = 3;
+
+/// An operation, the name of a setting, and a value.
+pub(crate) type Change<'a> = (i8, &'a str, Option<&'a str>);
+
+/// The types of values.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Type {
+    Boolean = 1,
+    String = 2,
+    Int = 3,
+    Long = 5,
+    Double = 6,
+    List = 7,
+}
+
+/// Kafka's default for how long tombstones stay.
+const DEFAULT_TOMBSTONE_AGE: Duration = Duration::from_secs(86_400);
+
+/// The options of a topic, in the shape that Kafka's settings have.
+///
+/// Kafka keeps the retention and the time for tombstones apart from the policy that uses them.
+#[derive(Clone, Copy)]
+pub(crate) struct TopicConfig {
+    /// Its `tombstone_age` is not used.
+    pub(crate) flat: FlatOptions,
+    tombstone_age: Duration,
+    compacts: bool,
+    deletes: bool,
+}
+
+/// A setting that annals has.
+pub(crate) struct Setting {
+    pub(crate) name: &'static str,
+    pub(crate) kind: Type,
+    pub(crate) get: fn(&TopicConfig) -> String,
+    /// `None` if the text is no valid value.
+    set: fn(&mut TopicConfig, &str) -> Option<()>,
+    /// Copies the value from another topic. Unlike `get` and `set`, this keeps it unset.
+    copy: fn(&mut TopicConfig, &TopicConfig),
+}
+
+pub(crate) const SETTINGS: &[Setting] = &[
+    Setting {
+        name: "cleanup.policy",
+        kind: Type::List,
+        get: |config| match (config.compacts, config.deletes) {
+            (true, true) => "compact,delete".into(),
+            (true, false) => "compact".into(),
+            (false, true) => "delete".into(),
+            (false, false) => String::new(),
+        },
+        set: |config, text| {
+            config.compacts = items(text).any(|item| item == "compact");
+            config.deletes = items(text).any(|item| item == "delete");
+            let is_known = |item| ["compact", "delete"].contains(&item);
+            items(text).all(is_known).then_some(())
+        },
+        copy: |config, from| (config.compacts, config.deletes) = (from.compacts, from.deletes),
+    },
+    Setting {
+        name: "retention.ms",
+        kind: Type::Long,
+        get: |config| config.flat.retention_age.map_or("-1".into(), show_age),
+        set: |config, text| {
+            config.flat.retention_age = parse_limit(text)?.map(to_age);
+            Some(())
+        },
+        copy: |config, from| config.flat.retention_age = from.flat.retention_age,
+    },
+    Setting {
+        name: "retention.bytes",
+        kind: Type::Long,
+        get: |config| (config.flat.retention_bytes).map_or("-1".into(), |it| it.to_string()),
+        set: |config, text| {
+            config.flat.retention_bytes = parse_limit(text)?;
+            Some(())
+        },
+        copy: |config, from| config.flat.retention_bytes = from.flat.retention_bytes,
+    },
+    Setting {
+        name: "delete.retention.ms",
+        kind: Type::Long,
+        get: |config| show_age(config.tombstone_age),
+        set: |config, text| {
+            config.tombstone_age = to_age(text.parse().ok()?);
+            Some(())
+        },
+        copy: |config, from| config.tombstone_age = from.tombstone_age,
+    },
+    Setting {
+        name: "max.compaction.lag.ms",
+        kind: Type::Long,
+        get: |config| show_age(config.options().compaction_lag().unwrap_or(Duration::MAX)),
+        set: |config, text| {
+            config.flat.compaction_lag_max = parse_limit(text)?.map(to_age);
+            Some(())
+        },
+        copy: |config, from| config.flat.compaction_lag_max = from.flat.compaction_lag_max,
+    },
+    Setting {
+        name: "segment.bytes",
+        kind: Type::Int,
+        get: |config| config.options().roll_bytes().to_string(),
+        set: |config, text| {
+            let bytes: u64 = text.parse().ok()?;
+            config.flat.segment_bytes_max = Some(bytes.clamp(4 << 10, 1 << 30));
+            Some(())
+        },
+        copy: |config, from| config.flat.segment_bytes_max = from.flat.segment_bytes_max,
+    },
+    Setting {
+        name: "segment.ms",
+        kind: Type::Long,
+        get: |config| show_age(config.options().roll_age()),
+        set: |config, text| {
+            config.flat.segment_age_max = Some(to_age(text.parse().ok()?));
+            Some(())
+        },
+        copy: |config, from| config.flat.segment_age_max = from.flat.segment_age_max,
+    },
+    Setting {
+        name: "max.message.bytes",
+        kind: Type::Int,
+        get: |config| config.flat.batch_bytes_max.to_string(),
+        set: |config, text| {
+            config.flat.batch_bytes_max = text.parse().ok()?;
+            Some(())
+        },
+        copy: |config, from| config.flat.batch_bytes_max = from.flat.batch_bytes_max,
+    },
+    Setting {
+        name: "message.timestamp.type",
+        kind: Type::String,
+        get: |config| match config.flat.timestamps {
+            TimestampSource::Producer => "CreateTime".into(),
+            TimestampSource::Append => "LogAppendTime".into(),
+        },
+        set: |config, text| {
+            config.flat.timestamps = match text {
+                "CreateTime" => TimestampSource::Producer,
+                "LogAppendTime" => TimestampSource::Append,
+                _ => return None,
+            };
+            Some(())
+        },
+        copy: |config, from| config.flat.timestamps = from.flat.timestamps,
+    },
+    Setting {
+        name: "annals.durability",
+        kind: Type::String,
+        get: |config| config.flat.durability.to_string(),
+        set: |config, text| {
+            config.flat.durability = text.parse().ok()?;
+            Some(())
+        },
+        copy: |config, from| config.flat.durability = from.flat.durability,
+    },
+    Setting {
+        name: "annals.read.level",
+        kind: Type::String,
+        get: |config| config.flat.read_level.to_string(),
+        set: |config, text| {
+            config.flat.read_level = text.parse().ok()?;
+            Some(())
+        },
+        copy: |config, from| config.flat.read_level = from.flat.read_level,
+    },
+];
+
+/// What happens when a client gives a setting that annals lacks another value.
+#[derive(Clone, Copy, PartialEq)]
+enum OtherValue {
+    /// It only tunes Kafka's own machinery, and no client relies on its effect. Many programs set
+    /// such values when they create their topics, and would not start if that failed.
+    Ignored,
+    /// The client would rely on something that does not happen.
+    Refused,
+}
+
+/// Kafka's settings that annals lacks, each with the value that describes what annals does.
+#[rustfmt::skip]
+const FIXED_SETTINGS: &[(&str, Type, &str, OtherValue)] = {
+    use OtherValue::{Ignored, Refused};
+    const NO_LIMIT: &str = "9223372036854775807";
+    &[
+        ("compression.type",                Type::String,  "producer", Ignored),
+        ("file.delete.delay.ms",            Type::Long,    "0",        Ignored),
+        ("flush.messages",                  Type::Long,    NO_LIMIT,   Ignored),
+        ("flush.ms",                        Type::Long,    "1000",     Ignored),
+        ("index.interval.bytes",            Type::Int,     "4096",     Ignored),
+        ("message.timestamp.after.max.ms",  Type::Long,    "3600000",  Ignored),
+        ("message.timestamp.before.max.ms", Type::Long,    NO_LIMIT,   Refused),
+        ("min.cleanable.dirty.ratio",       Type::Double,  "0.5",      Ignored),
+        ("min.compaction.lag.ms",           Type::Long,    "0",        Refused),
+        ("min.insync.replicas",             Type::Int,     "1",        Ignored),
+        ("preallocate",                     Type::Boolean, "false",    Ignored),
+        ("remote.storage.enable",           Type::Boolean, "false",    Refused),
+        ("segment.index.bytes",             Type::Int,     "10485760", Ignored),
+        ("segment.jitter.ms",               Type::Long,    "0",        Ignored),
+        ("unclean.leader.election.enable",  Type::Boolean, "false",    Ignored),
+    ]
+};
+
+fn items(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|it| !it.is_empty())
+}
+
+/// A number, or `None` for the values that stand for no limit.
+fn parse_limit(text: &str) -> Option<Option<u64>> {
+    match text.parse().ok()? {
+        -1 | i64::MAX => Some(None),
+        number => u64::try_from(number).ok().map(Some),
+    }
+}
+
+/// Ages are rounded up to a second, which is the least that a topic can have.
+fn to_age(millis: u64) -> Duration {
+    Duration::from_millis(millis.max(1000))
+}
+
+pub(crate) fn show_age(age: Duration) -> String {
+    crate::clock::millis(age).to_string()
+}
+
+impl TopicConfig {
+    pub(crate) fn of(options: TopicOptions) -> Self {
+        // A new rule needs a row in the table above, or Kafka's clients cannot see or change it.
+        let Retention { age: _, bytes: _ } = options.retention;
+        let flat = FlatOptions::from(options);
+        let compacts = flat.tombstone_age.is_some();
+        Self {
+            flat,
+            tombstone_age: flat.tombstone_age.unwrap_or(DEFAULT_TOMBSTONE_AGE),
+            compacts,
+            deletes: !compacts || options.retention != Retention::Forever,
+        }
+    }
+
+    fn options(&self) -> TopicOptions {
+        let mut flat = self.flat;
+        flat.tombstone_age = self.compacts.then_some(self.tombstone_age);
+        let options = TopicOptions::from(flat);
+        if self.deletes {
+            options
+        } else {
+            options.retention(Retention::Forever)
+        }
+    }
+
+    pub(crate) fn to_options(self) -> Answer<TopicOptions> {
+        let options = self.options();
+        options.check()?;
+        Ok(options)
+    }
+
+    pub(crate) fn set(&mut self, name: &str, value: Option<&str>) -> Answer<()> {
+        let Some(value) = value.map(str::trim) else {
+            refuse!(INVALID_CONFIG, "{name} needs a value");
+        };
+        if let Some(setting) = find_setting(name)? {
+            let set = (setting.set)(self, value);
+            return set.ok_or_else(|| refusal!(INVALID_CONFIG, "{name} cannot be {value:?}"));
+        }
+        match FIXED_SETTINGS
+            .iter()
+            .find(|it| it.0 == name && it.2 != value)
+        {
+            None => {}
+            Some((.., OtherValue::Ignored)) => {
+                tracing::info!(setting = name, ?value, "a client's setting has no effect");
+            }
+            Some((_, _, fixed, OtherValue::Refused)) => {
+                refuse!(INVALID_CONFIG, "annals supports only {name}={fixed}");
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies one operation of IncrementalAlterConfigs.
+    pub(crate) fn change(&mut self, change: &Change<'_>, defaults: &Self) -> Answer<()> {
+        let &(operation, name, value) = change;
+        match (operation, find_setting(name)?) {
+            (SET, _) => self.set(name, value),
+            (DELETE, setting) => {
+                setting.inspect(|setting| (setting.copy)(self, defaults));
+                Ok(())
+            }
+            (APPEND | SUBTRACT, Some(setting)) if setting.kind == Type::List => {
+                let (present, given) = ((setting.get)(self), value.unwrap_or_default());
+                let mut list: Vec<_> = items(&present).collect();
+                list.retain(|item| items(given).all(|other| other != *item));
+                if operation == APPEND {
+                    list.extend(items(given));
+                }
+                self.set(name, Some(&list.join(",")))
+            }
+            (APPEND | SUBTRACT, _) => refuse!(INVALID_CONFIG, "{name} is not a list"),
+            _ => refuse!(INVALID_REQUEST, "there is no operation {operation}"),
+        }
+    }
+
+    /// All settings of a topic. Those that differ from `defaults` count as set for this topic.
+    pub(crate) fn describe(
+        options: TopicOptions,
+        defaults: TopicOptions,
+    ) -> impl Iterator<Item = Entry> {
+        let (config, defaults) = (Self::of(options), Self::of(defaults));
+        let own = SETTINGS.iter().map(move |setting| {
+            // A value that follows from other settings was not set itself.
+            let mut reset = config;
+            (setting.copy)(&mut reset, &defaults);
+            let value = (setting.get)(&config);
+            let is_set = value != (setting.get)(&reset);
+            let source = if is_set { SOURCE_TOPIC } else { SOURCE_DEFAULT };
+            entry(setting.name, setting.kind, value, source)
+        });
+        let fixed = FIXED_SETTINGS.iter().map(|&(name, kind, value, _)| {
+            let mut entry = entry(name, kind, value.into(), SOURCE_DEFAULT);
+            entry.read_only = true;
+            entry
+        });
+        own.chain(fixed)
+    }
+}
+
+/// The setting with this name. `None` if it is one of the fixed ones.
+fn find_setting(name: &str) -> Answer<Option<&'static Setting>> {
+    let setting = SETTINGS.iter().find(|setting| setting.name == name);
+    if setting.is_none() && FIXED_SETTINGS.iter().all(|fixed| fixed.0 != name) {
+        refuse!(INVALID_CONFIG, "Unknown topic config name: {name}");
+    }
+    Ok(setting)
+}
+
+pub(crate) fn entry(name: &str, kind: Type, value: String, config_source: i8) -> Entry {
+    message!(Entry {
+        name: name.into(),
+        value: Some(value.into()),
+        config_source,
+        config_type: kind as i8,
+        documentation: None,
+    })
+}
