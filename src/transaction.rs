@@ -11,12 +11,13 @@ use crate::group::LogRecords;
 use crate::log::producers::sequence_after;
 use crate::partition::{Condition, Partition};
 use crate::producer::Partitioner;
-use crate::receipt::Durability;
+use crate::receipt::{Durability, Receipt};
 use crate::record::{AsRecord, Batch, BatchProducer, Compression, Outcome, Record, TopicPartition};
 use crate::topic::Topic;
 use crate::typed::TypedTopic;
 use crate::wait::block_on;
 use crate::{Error, ErrorKind, Result};
+use crossbeam_channel::Receiver;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
@@ -120,6 +121,7 @@ impl TransactionOptions {
             producer: self.init(None)?,
             sequences: BTreeMap::new(),
             needs_epoch: false,
+            committing: None,
             options: self,
         })
     }
@@ -150,6 +152,9 @@ pub struct TransactionalProducer {
     /// A transaction has reached the coordinator, and was not committed. Nobody knows which of its
     /// batches were stored, so the sequences have to begin anew.
     needs_epoch: bool,
+    /// The thread of [`Transaction::commit_async`] works with a copy of this producer, and returns
+    /// it here.
+    committing: Option<Receiver<Self>>,
 }
 
 debug!(TransactionalProducer, |producer| options: producer.options);
@@ -157,11 +162,21 @@ debug!(TransactionalProducer, |producer| options: producer.options);
 impl TransactionalProducer {
     /// Begins a transaction.
     ///
+    /// This blocks only after a transaction that has failed, or whose
+    /// [commit](Transaction::commit_async) is still under way.
+    ///
     /// # Errors
     /// `Fenced` if another producer has started with the same id. This one is of no use then. After
     /// a transaction that has failed, also as for [`TransactionOptions::build`].
     #[doc(alias = "beginTransaction")]
     pub fn begin(&mut self) -> Result<Transaction<'_>> {
+        if let Some(committing) = self.committing.take() {
+            match committing.recv() {
+                Ok(producer) => *self = producer,
+                // The thread has not started, or has panicked.
+                Err(_) => self.needs_epoch = true,
+            }
+        }
         let TransactionOptions { broker, id, .. } = &self.options;
         let spread = broker
             .check()
@@ -173,16 +188,7 @@ impl TransactionalProducer {
         if self.needs_epoch || !is_current {
             self.renew()?;
         }
-        Ok(Transaction {
-            producer: self,
-            partitions: BTreeMap::new(),
-            commits: Vec::new(),
-            buffered_len: 0,
-            keyless_len: 0,
-            spread,
-            failure: None,
-            is_discarded: false,
-        })
+        Ok(Transaction::new(self, spread))
     }
 
     /// Gets a new epoch, which aborts what is open.
@@ -247,7 +253,20 @@ struct Unwritten {
 
 debug!(Transaction<'_>, |transaction| id: transaction.producer.options.id);
 
-impl Transaction<'_> {
+impl<'a> Transaction<'a> {
+    fn new(producer: &'a mut TransactionalProducer, spread: usize) -> Self {
+        Self {
+            producer,
+            partitions: BTreeMap::new(),
+            commits: Vec::new(),
+            buffered_len: 0,
+            keyless_len: 0,
+            spread,
+            failure: None,
+            is_discarded: false,
+        }
+    }
+
     /// Adds a record for a topic. The [`Partitioner`] chooses the partition.
     ///
     /// # Errors
@@ -378,6 +397,45 @@ impl Transaction<'_> {
         })?;
         producer.needs_epoch = false;
         Ok(())
+    }
+
+    /// Like [`commit`](Self::commit), for async code: the work runs in a thread of its own.
+    ///
+    /// Dropping the receipt does not stop the commit.
+    ///
+    #[doc = example!(topic)]
+    /// let mut producer = broker.transactional_producer("checkout").build()?;
+    /// let mut transaction = producer.begin()?;
+    /// transaction.send(&orders, Record::new("42"))?;
+    /// transaction.commit_async().wait()?; // or `.await?`
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// The receipt has the errors of [`commit`](Self::commit).
+    #[must_use = "only the receipt says whether the transaction was committed"]
+    pub fn commit_async(mut self) -> Receipt<()> {
+        let (give_back, committing) = crossbeam_channel::bounded(1);
+        let mut producer = TransactionalProducer {
+            options: self.producer.options.clone(),
+            sequences: std::mem::take(&mut self.producer.sequences),
+            committing: None,
+            ..*self.producer
+        };
+        self.producer.committing = Some(committing);
+        self.is_discarded = true;
+        let partitions = std::mem::take(&mut self.partitions);
+        let commits = std::mem::take(&mut self.commits);
+        let failure = self.failure.take();
+        Receipt::spawn("annals-commit", move || {
+            let mut transaction = Transaction::new(&mut producer, 0);
+            transaction.partitions = partitions;
+            transaction.commits = commits;
+            transaction.failure = failure;
+            let result = transaction.commit();
+            // This fails only if the program has dropped its producer.
+            let _ = give_back.send(producer);
+            result
+        })
     }
 
     /// Discards all records and offsets, as dropping does.

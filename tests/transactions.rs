@@ -254,6 +254,35 @@ fn readers_wait_at_an_open_transaction_until_it_is_dropped() -> Result<()> {
 }
 
 #[test]
+fn an_async_commit_does_not_block_and_precedes_the_next_transaction() -> Result<()> {
+    let disk = SimDisk::new(0);
+    let world = World::create(&disk, 1)?;
+    let right = world.broker.topic("right")?;
+    let mut producer = world.broker.transactional_producer("copier").build()?;
+    let caller = std::thread::current().id();
+    disk.on_sync(move || assert_ne!(std::thread::current().id(), caller));
+    let mut receipts = Vec::new();
+    for job in 0..3 {
+        let mut transaction = producer.begin()?;
+        transaction.send(&right, number(job))?;
+        receipts.push(transaction.commit_async());
+    }
+    receipts.into_iter().try_for_each(|it| it.wait())?;
+    disk.on_sync(|| {});
+    assert_eq!(
+        World::open(&disk.after_power_cut())?.numbers(("right", 0))?,
+        [0, 1, 2]
+    );
+
+    let mut transaction = producer.begin()?;
+    transaction.send(&right, number(3))?;
+    world.unbuffered("copier")?;
+    let error = transaction.commit_async().wait().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Fenced);
+    Ok(())
+}
+
+#[test]
 fn a_new_producer_fences_the_old_one() -> Result<()> {
     let world = World::create(&SimDisk::new(1), 1)?;
     let (right, mut old) = (world.broker.topic("right")?, world.unbuffered("a")?);
