@@ -66,7 +66,7 @@ fn describe_resource(call: &Call, resource: &DescribeConfigsResource) -> Answer<
         TOPIC => {
             let options = call.visible_topic(name)?.options();
             let defaults = call.service().options.topic_defaults;
-            Ok(TopicConfig::describe(options, defaults).collect())
+            Ok(TopicConfig::describe(options, defaults, call.cluster().replica_count()).collect())
         }
         BROKER => describe_broker(call, name),
         other => refuse!(
@@ -203,7 +203,7 @@ impl Alteration<'_> {
         let topic = call.topic(name, Operation::Administer)?;
         let defaults = TopicConfig::of(call.service().options.topic_defaults);
         let change = |old| {
-            let mut config = TopicConfig::of(old);
+            let mut config = TopicConfig::of(old).with_replicas(call.cluster().replica_count());
             for change in &self.changes {
                 config.change(change, &defaults)?;
             }

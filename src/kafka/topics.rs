@@ -79,7 +79,8 @@ fn create_topic(
     }
     let defaults = call.service().options.topic_defaults;
     let partitions = partition_count(cluster, wanted)?.unwrap_or(defaults.partitions);
-    let mut config = TopicConfig::of(defaults.partitions(partitions));
+    let replica_count = cluster.replica_count();
+    let mut config = TopicConfig::of(defaults.partitions(partitions)).with_replicas(replica_count);
     for setting in &wanted.configs {
         config.set(&setting.name, setting.value.as_deref())?;
     }
@@ -90,7 +91,7 @@ fn create_topic(
     } else {
         to_uuid(call.broker().create_topic(name, options)?.id())
     };
-    let configs = TopicConfig::describe(options, defaults).map(|entry| {
+    let configs = TopicConfig::describe(options, defaults, replica_count).map(|entry| {
         message!(CreatableTopicConfigs {
             name: entry.name,
             value: entry.value,
@@ -101,7 +102,7 @@ fn create_topic(
     Ok(message!(CreatableTopicResult {
         topic_id,
         num_partitions: to_i32(partitions),
-        replication_factor: cluster.replica_count().try_into().unwrap_or(i16::MAX),
+        replication_factor: replica_count.try_into().unwrap_or(i16::MAX),
         configs: Some(configs.collect()),
     }))
 }

@@ -48,6 +48,7 @@ pub(crate) struct TopicConfig {
     tombstone_age: Duration,
     compacts: bool,
     deletes: bool,
+    replica_count: usize,
 }
 
 /// A setting that annals has.
@@ -189,39 +190,89 @@ pub(crate) const SETTINGS: &[Setting] = &[
     },
 ];
 
-/// What happens when a client gives a setting that annals lacks another value.
-#[derive(Clone, Copy, PartialEq)]
-enum OtherValue {
-    /// It only tunes Kafka's own machinery, and no client relies on its effect. Many programs set
-    /// such values when they create their topics, and would not start if that failed.
-    Ignored,
-    /// The client would rely on something that does not happen.
-    Refused,
+/// A setting of Kafka that a topic cannot change.
+///
+/// A client can set it only to a value that annals satisfies anyway. Nothing is stored then.
+struct FixedSetting {
+    name: &'static str,
+    kind: Type,
+    value: FixedValue,
+    /// What the client can do instead. It is a part of the refusal.
+    advice: &'static str,
 }
 
-/// Kafka's settings that annals lacks, each with the value that describes what annals does.
+/// What annals does, and which other values that satisfies.
+#[derive(Clone, Copy)]
+enum FixedValue {
+    Exactly(&'static str),
+    /// The setting is an upper limit, so annals also keeps any higher one.
+    AtLeast(&'static str),
+    /// A write reaches a majority of the replicas, which also satisfies any lower count.
+    Majority,
+}
+
 #[rustfmt::skip]
-const FIXED_SETTINGS: &[(&str, Type, &str, OtherValue)] = {
-    use OtherValue::{Ignored, Refused};
+const FIXED_SETTINGS: &[FixedSetting] = {
+    use FixedValue::{AtLeast, Exactly, Majority};
     const NO_LIMIT: &str = "9223372036854775807";
+    const COMPRESS: &str = "set compression.type in the producers instead";
+    const SYNC: &str = "use acks=all instead, which waits for an fsync";
+    const COMPACT: &str = "set max.compaction.lag.ms to compact sooner";
+    const OMIT: &str = "leave this setting out";
+    const fn row(
+        name: &'static str, kind: Type, value: FixedValue, advice: &'static str,
+    ) -> FixedSetting {
+        FixedSetting { name, kind, value, advice }
+    }
     &[
-        ("compression.type",                Type::String,  "producer", Ignored),
-        ("file.delete.delay.ms",            Type::Long,    "0",        Ignored),
-        ("flush.messages",                  Type::Long,    NO_LIMIT,   Ignored),
-        ("flush.ms",                        Type::Long,    "1000",     Ignored),
-        ("index.interval.bytes",            Type::Int,     "4096",     Ignored),
-        ("message.timestamp.after.max.ms",  Type::Long,    "3600000",  Ignored),
-        ("message.timestamp.before.max.ms", Type::Long,    NO_LIMIT,   Refused),
-        ("min.cleanable.dirty.ratio",       Type::Double,  "0.5",      Ignored),
-        ("min.compaction.lag.ms",           Type::Long,    "0",        Refused),
-        ("min.insync.replicas",             Type::Int,     "1",        Ignored),
-        ("preallocate",                     Type::Boolean, "false",    Ignored),
-        ("remote.storage.enable",           Type::Boolean, "false",    Refused),
-        ("segment.index.bytes",             Type::Int,     "10485760", Ignored),
-        ("segment.jitter.ms",               Type::Long,    "0",        Ignored),
-        ("unclean.leader.election.enable",  Type::Boolean, "false",    Ignored),
+        row("compression.type",                Type::String,  Exactly("producer"), COMPRESS),
+        row("file.delete.delay.ms",            Type::Long,    AtLeast("0"),        OMIT),
+        row("flush.messages",                  Type::Long,    Exactly(NO_LIMIT),   SYNC),
+        row("flush.ms",                        Type::Long,    AtLeast("1000"),     SYNC),
+        row("index.interval.bytes",            Type::Int,     AtLeast("4096"),     OMIT),
+        row("message.timestamp.after.max.ms",  Type::Long,    Exactly("3600000"),  OMIT),
+        row("message.timestamp.before.max.ms", Type::Long,    Exactly(NO_LIMIT),   OMIT),
+        row("min.cleanable.dirty.ratio",       Type::Double,  AtLeast("0.5"),      COMPACT),
+        row("min.compaction.lag.ms",           Type::Long,    Exactly("0"),        OMIT),
+        row("min.insync.replicas",             Type::Int,     Majority,            OMIT),
+        row("preallocate",                     Type::Boolean, Exactly("false"),    OMIT),
+        row("remote.storage.enable",           Type::Boolean, Exactly("false"),    OMIT),
+        row("segment.index.bytes",             Type::Int,     AtLeast("10485760"), OMIT),
+        row("segment.jitter.ms",               Type::Long,    AtLeast("0"),        OMIT),
+        row("unclean.leader.election.enable",  Type::Boolean, Exactly("false"),    OMIT),
     ]
 };
+
+impl FixedSetting {
+    /// The value that describes what annals does.
+    fn value(&self, replica_count: usize) -> String {
+        match self.value {
+            FixedValue::Exactly(value) | FixedValue::AtLeast(value) => value.into(),
+            FixedValue::Majority => (replica_count / 2 + 1).to_string(),
+        }
+    }
+
+    fn ensure_satisfies(&self, wanted: &str, replica_count: usize) -> Answer<()> {
+        let own = self.value(replica_count);
+        let numbers = wanted.parse::<f64>().ok().zip(own.parse::<f64>().ok());
+        let (is_satisfied, others) = match self.value {
+            FixedValue::Exactly(_) => (wanted.eq_ignore_ascii_case(&own), ""),
+            FixedValue::AtLeast(_) => (numbers.is_some_and(|(it, own)| it >= own), " or more"),
+            FixedValue::Majority => {
+                let is_reached = numbers.is_some_and(|(it, own)| (1.0..=own).contains(&it));
+                (is_reached, " or less, which is a majority of the replicas")
+            }
+        };
+        if !is_satisfied {
+            let Self { name, advice, .. } = self;
+            refuse!(
+                INVALID_CONFIG,
+                "{name} is {wanted:?}, but annals supports only {own}{others}: {advice}"
+            );
+        }
+        Ok(())
+    }
+}
 
 fn items(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|it| !it.is_empty())
@@ -255,6 +306,15 @@ impl TopicConfig {
             tombstone_age: flat.tombstone_age.unwrap_or(DEFAULT_TOMBSTONE_AGE),
             compacts,
             deletes: !compacts || options.retention != Retention::Forever,
+            replica_count: 1,
+        }
+    }
+
+    /// The same topic in a cluster that keeps this many replicas of each partition.
+    pub(crate) fn with_replicas(self, replica_count: usize) -> Self {
+        Self {
+            replica_count,
+            ..self
         }
     }
 
@@ -283,19 +343,9 @@ impl TopicConfig {
             let set = (setting.set)(self, value);
             return set.ok_or_else(|| refusal!(INVALID_CONFIG, "{name} cannot be {value:?}"));
         }
-        match FIXED_SETTINGS
-            .iter()
-            .find(|it| it.0 == name && it.2 != value)
-        {
-            None => {}
-            Some((.., OtherValue::Ignored)) => {
-                tracing::info!(setting = name, ?value, "a client's setting has no effect");
-            }
-            Some((_, _, fixed, OtherValue::Refused)) => {
-                refuse!(INVALID_CONFIG, "annals supports only {name}={fixed}");
-            }
-        }
-        Ok(())
+        let fixed = FIXED_SETTINGS.iter().find(|it| it.name == name);
+        let fixed = fixed.expect("`find_setting` has refused any other name");
+        fixed.ensure_satisfies(value, self.replica_count)
     }
 
     /// Applies one operation of IncrementalAlterConfigs.
@@ -325,6 +375,7 @@ impl TopicConfig {
     pub(crate) fn describe(
         options: TopicOptions,
         defaults: TopicOptions,
+        replica_count: usize,
     ) -> impl Iterator<Item = Entry> {
         let (config, defaults) = (Self::of(options), Self::of(defaults));
         let own = SETTINGS.iter().map(move |setting| {
@@ -336,8 +387,9 @@ impl TopicConfig {
             let source = if is_set { SOURCE_TOPIC } else { SOURCE_DEFAULT };
             entry(setting.name, setting.kind, value, source)
         });
-        let fixed = FIXED_SETTINGS.iter().map(|&(name, kind, value, _)| {
-            let mut entry = entry(name, kind, value.into(), SOURCE_DEFAULT);
+        let fixed = FIXED_SETTINGS.iter().map(move |fixed| {
+            let value = fixed.value(replica_count);
+            let mut entry = entry(fixed.name, fixed.kind, value, SOURCE_DEFAULT);
             entry.read_only = true;
             entry
         });
@@ -348,7 +400,7 @@ impl TopicConfig {
 /// The setting with this name. `None` if it is one of the fixed ones.
 fn find_setting(name: &str) -> Answer<Option<&'static Setting>> {
     let setting = SETTINGS.iter().find(|setting| setting.name == name);
-    if setting.is_none() && FIXED_SETTINGS.iter().all(|fixed| fixed.0 != name) {
+    if setting.is_none() && FIXED_SETTINGS.iter().all(|fixed| fixed.name != name) {
         refuse!(INVALID_CONFIG, "Unknown topic config name: {name}");
     }
     Ok(setting)

@@ -185,6 +185,11 @@ fn topics_are_created_grown_and_deleted() {
         (create("other", 1, &[("retention.ms", "soon")]), 40),
         (create("other", 1, &[("max.message.bytes", "1")]), 40),
         (create("other", 1, &[("min.compaction.lag.ms", "9")]), 40),
+        (create("other", 1, &[("min.insync.replicas", "2")]), 40),
+        (create("other", 1, &[("compression.type", "lz4")]), 40),
+        (create("other", 1, &[("flush.ms", "999")]), 40),
+        (create("other", 1, &[("flush.ms", "soon")]), 40),
+        (create("orders", 1, &[("flush.ms", "5000")]), 36),
     ] {
         let response = client.call(7, request.clone());
         assert_eq!(response.topics[0].error_code, code, "{request:?}");
@@ -239,7 +244,7 @@ fn settings_are_changed_all_or_not_at_all() {
         let code = client.call(1, alter("orders", changes)).responses[0].error_code;
         (code, own_settings(&mut client, "orders"))
     };
-    let set = [(0, "retention.ms", "5000"), (0, "min.insync.replicas", "2")];
+    let set = [(0, "retention.ms", "5000"), (0, "min.insync.replicas", "1")];
     assert_eq!(change(&set), (0, "retention.ms=5000".into()));
     let half_wrong = [(1, "retention.ms", ""), (0, "segment.ms", "x")];
     assert_eq!(change(&half_wrong), (40, "retention.ms=5000".into()));
