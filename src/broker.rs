@@ -477,6 +477,12 @@ impl group::Topics for Weak<Inner> {
         Broker { inner }.topic_facts(name)
     }
 
+    fn possible_names(&self) -> Option<std::collections::HashSet<String>> {
+        let inner = self.upgrade()?;
+        let names = inner.shared.with_files(|| inner.directory.names()).ok()?;
+        Some(names.into_iter().collect())
+    }
+
     fn offsets_partition(&self, create: bool) -> Result<Option<Partition>> {
         let inner = self.upgrade().ok_or_else(closed)?;
         Broker { inner }.offsets_partition(create)

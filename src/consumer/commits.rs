@@ -250,6 +250,7 @@ impl Consumer {
         let committed = Committed {
             topic_id: assigned.topic_id,
             revision: reader.revision_at(offset.offset),
+            leader_epoch: None,
             offset,
         };
         Ok((committed, (log.clone(), records)))

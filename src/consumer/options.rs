@@ -296,7 +296,7 @@ impl ConsumerOptions {
     ///
     /// With [`subscribe`](Self::subscribe), the consumer is a member of it.
     ///
-    /// A group needs no creation. Its name is any text without control characters, of 1 to 32,767
+    /// A group needs no creation. Its name is any text without control characters, of 1 to 1,024
     /// bytes.
     ///
     #[doc = example!(orders)]

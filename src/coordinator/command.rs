@@ -177,6 +177,19 @@ fn partitions_size(partitions: &[TopicPartition]) -> usize {
         .sum()
 }
 
+impl Action {
+    /// About how much memory the profile or the shares in this action take, if they are remote.
+    pub(crate) fn remote_bytes(&self) -> usize {
+        match self {
+            Self::Join { profile, .. } | Self::Rejoin { profile, .. } | Self::Update(profile) => {
+                profile.remote_bytes()
+            }
+            Self::Sync { shares, .. } => shares.values().map(Share::size).sum(),
+            _ => 0,
+        }
+    }
+}
+
 impl Profile {
     pub(crate) fn classic(&self) -> Option<&Classic> {
         self.remote.as_ref()?.classic.as_ref()

@@ -55,8 +55,10 @@ use std::time::Duration;
 const GROUPS_MAX: usize = 100_000;
 /// The most memory that the remote members of all groups may take, with their metadata and shares.
 const REMOTE_BYTES_MAX: usize = 32 << 20;
-/// The longest name of a group, in bytes. It is the longest string of Kafka's protocol.
-const GROUP_NAME_LEN_MAX: usize = 32_767;
+/// Remote clients cannot add offsets beyond this total, as [`Offsets::bytes`] counts it.
+const OFFSETS_BYTES_MAX: usize = 256 << 20;
+/// The longest name of a group or of a transactional id, in bytes. Each stored offset repeats it.
+const GROUP_NAME_LEN_MAX: usize = 1024;
 
 /// What a group has to know of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -233,23 +235,13 @@ impl Coordinator {
             );
             return Err(error.because(Reason::GroupFull));
         }
-        let added = match action {
-            Action::Join { profile, .. }
-            | Action::Rejoin { profile, .. }
-            | Action::Update(profile) => {
-                let old = members.and_then(|it| it.get(member));
-                let old_bytes = old.map_or(0, |it| it.profile.remote_bytes());
-                profile.remote_bytes().saturating_sub(old_bytes)
-            }
-            Action::Sync { shares, .. } => shares.values().map(command::Share::size).sum(),
-            _ => 0,
+        let replaced_bytes = match (action, members.and_then(|it| it.get(member))) {
+            (Action::Sync { .. }, _) | (_, None) => 0,
+            (_, Some(old)) => old.profile.remote_bytes(),
         };
-        if added > 0 && self.remote_bytes + added > REMOTE_BYTES_MAX {
-            let error = error!(
-                TooLarge,
-                "the remote members of all groups would take more than {REMOTE_BYTES_MAX} bytes"
-            );
-            return Err(error.because(Reason::GroupFull));
+        let added = action.remote_bytes().saturating_sub(replaced_bytes);
+        if added > 0 {
+            ensure_remote_bytes_fit(self.remote_bytes + added)?;
         }
         Ok(())
     }
@@ -303,6 +295,16 @@ impl Coordinator {
                 (Err(_), CommitKind::Start) => {}
                 (Err(error), CommitKind::Automatic) if error.kind() == ErrorKind::NotFound => {}
                 (Err(error), _) => return Err(error),
+            }
+        }
+        if matches!(commit.kind, CommitKind::Remote { .. }) {
+            let added = self.offsets.growth(group, &accepted);
+            if added > 0 && self.offsets.bytes() + added > OFFSETS_BYTES_MAX {
+                bail!(
+                    TooLarge,
+                    "the offsets of all groups would take more than {OFFSETS_BYTES_MAX} bytes: \
+                     delete groups that are not needed"
+                );
             }
         }
         Ok(accepted)
@@ -447,8 +449,7 @@ impl Coordinator {
 
     /// Adds offsets that were read from the disk.
     pub(crate) fn add_offsets(&mut self, offsets: Offsets) {
-        self.offsets.groups.extend(offsets.groups);
-        self.offsets.expired = offsets.expired;
+        self.offsets.extend(offsets);
     }
 
     /// Replaces all offsets, for example by those that another process has stored.
@@ -490,6 +491,18 @@ fn remote_bytes(name: &str, members: &Members) -> usize {
         0 => 0,
         bytes => bytes + name.len(),
     }
+}
+
+/// Fails if this is more memory than the remote members of all groups may take.
+pub(crate) fn ensure_remote_bytes_fit(bytes: usize) -> Result<()> {
+    if bytes > REMOTE_BYTES_MAX {
+        let error = error!(
+            TooLarge,
+            "the remote members of all groups would take more than {REMOTE_BYTES_MAX} bytes"
+        );
+        return Err(error.because(Reason::GroupFull));
+    }
+    Ok(())
 }
 
 fn is_zero(number: &usize) -> bool {
@@ -557,4 +570,43 @@ pub(crate) fn ensure_group_name(name: &str) -> Result<()> {
 /// The error for a commit to a topic that was deleted.
 pub(crate) fn deleted(partition: &TopicPartition) -> Error {
     error!(NotFound, "{partition} is gone: its topic was deleted")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remote_offsets_have_a_common_limit_that_spares_groups_which_do_not_grow() -> Result<()> {
+        let mut coordinator = Coordinator::default();
+        let facts = TopicFacts {
+            id: 1,
+            partition_count: 1000,
+        };
+        let committed = Committed {
+            topic_id: facts.id,
+            offset: CommittedOffset::new(0).metadata("x".repeat(METADATA_LEN_MAX)),
+            revision: Default::default(),
+            leader_epoch: None,
+        };
+        let entry = |number| CommitEntry {
+            partition: ("orders", number).into(),
+            ownership: None,
+            committed: committed.clone(),
+        };
+        let commit = |group: usize| {
+            Command::Commit(Commit {
+                group: group.to_string().into(),
+                member: None,
+                kind: CommitKind::Remote { generation: -1 },
+                entries: (0..facts.partition_count).map(entry).collect(),
+            })
+        };
+        let mut apply = |command| coordinator.apply(&command, &|_| Some(facts), 0);
+        let refused = (0..70).find(|group| apply(commit(*group)).is_err());
+        assert_eq!(refused, Some(62));
+        apply(commit(1))?;
+        apply(Command::DeleteGroup { group: "61".into() })?;
+        apply(commit(62))
+    }
 }

@@ -5,7 +5,7 @@ use crate::record::{Revision, TopicPartition};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// The longest metadata of a commit, in bytes.
@@ -83,6 +83,16 @@ pub(crate) struct Committed {
     pub(crate) offset: CommittedOffset,
     /// Tells the next consumer whether records were truncated or tombstones removed since.
     pub(crate) revision: Revision,
+    /// The leader epoch of the record before the offset, if a Kafka client has sent it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) leader_epoch: Option<u32>,
+}
+
+impl Committed {
+    /// At least the bytes that this offset takes in its stored form, without its group's name.
+    pub(super) fn stored_len(&self, partition: &TopicPartition) -> usize {
+        partition.topic.len() + self.offset.metadata.len() + 192
+    }
 }
 
 /// Encodes a [`CommittedOffset`] without making its encoding a part of the public interface.
@@ -99,6 +109,9 @@ pub(crate) struct Offsets {
     /// Each of these groups has at least one offset.
     pub(crate) groups: BTreeMap<Arc<str>, GroupOffsets>,
     pub(crate) expired: Expired,
+    /// A cache for [`Offsets::bytes`]. `insert` keeps it up to date, and other changes clear it.
+    #[serde(skip)]
+    bytes: OnceLock<usize>,
 }
 
 /// The offsets of one group.
@@ -123,6 +136,37 @@ impl Offsets {
         self.expired.0.contains_key(group) && !self.groups.contains_key(group)
     }
 
+    /// About how many bytes all offsets take when they are stored.
+    pub(super) fn bytes(&self) -> usize {
+        *self.bytes.get_or_init(|| {
+            let of_group = |(name, group): (&Arc<str>, &GroupOffsets)| -> usize {
+                let offsets = group.partitions.iter();
+                offsets
+                    .map(|(partition, it)| name.len() + it.stored_len(partition))
+                    .sum()
+            };
+            self.groups.iter().map(of_group).sum()
+        })
+    }
+
+    /// By how much [`Offsets::bytes`] would grow with these offsets of a group.
+    pub(super) fn growth(&self, group: &str, new: &BTreeMap<TopicPartition, Committed>) -> usize {
+        let (mut added, mut replaced) = (0, 0);
+        for (partition, committed) in new {
+            let len = |it: &Committed| group.len() + it.stored_len(partition);
+            added += len(committed);
+            replaced += self.get(group, partition).map_or(0, len);
+        }
+        added.saturating_sub(replaced)
+    }
+
+    /// Adds offsets that were read from the disk.
+    pub(super) fn extend(&mut self, read: Self) {
+        self.bytes.take();
+        self.groups.extend(read.groups);
+        self.expired = read.expired;
+    }
+
     pub(super) fn insert(
         &mut self,
         group: &Arc<str>,
@@ -132,7 +176,12 @@ impl Offsets {
     ) {
         self.expired.0.remove(group);
         let partitions = &mut self.groups.entry(group.clone()).or_default().partitions;
+        let len = |it: &Committed| group.len() + it.stored_len(&partition);
+        let added = len(&committed);
         let before = partitions.insert(partition.clone(), committed);
+        if let Some(bytes) = self.bytes.get_mut() {
+            *bytes = *bytes + added - before.as_ref().map_or(0, len);
+        }
         events.push((group.clone(), Event::Offset { partition, before }));
     }
 
@@ -162,10 +211,12 @@ impl Offsets {
         added: Range<u32>,
         events: &mut Events,
     ) {
+        self.bytes.take();
         let start = Committed {
             topic_id,
             offset: CommittedOffset::new(0),
             revision: Revision::default(),
+            leader_epoch: None,
         };
         for (name, group) in &mut self.groups {
             let mut offsets = group.partitions.iter();
@@ -190,6 +241,7 @@ impl Offsets {
     /// Removes the offsets of a deleted topic. A copy of its directory has the same id, so the name
     /// counts too.
     pub(super) fn remove_topic(&mut self, topic: &str, topic_id: u128, events: &mut Events) {
+        self.bytes.take();
         self.groups.retain(|name, group| {
             group.partitions.retain(|partition, committed| {
                 let is_removed = *partition.topic == *topic && committed.topic_id == topic_id;
@@ -215,6 +267,7 @@ impl Offsets {
         let Some(group) = self.groups.get_mut(name) else {
             return;
         };
+        self.bytes.take();
         for partition in partitions {
             // Also without an offset, because an earlier call may have failed to store its removal.
             let (partition, before) = (partition.clone(), group.partitions.remove(partition));
@@ -230,6 +283,7 @@ impl Offsets {
         let Some(group) = self.groups.remove(name) else {
             return false;
         };
+        self.bytes.take();
         let offsets = group.partitions.into_iter();
         events.extend(offsets.map(|(partition, committed)| removal(name, partition, committed)));
         events.push((name.clone(), Event::Forgotten));
@@ -292,6 +346,39 @@ impl Expired {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_cached_size_follows_each_change() {
+        let (mut offsets, events) = (Offsets::default(), &mut Events::new());
+        let group = Arc::from("billing");
+        let commit = |offsets: &mut Offsets, events: &mut Events, number: u32, text: &str| {
+            let committed = Committed {
+                topic_id: 1,
+                offset: CommittedOffset::new(0).metadata(text),
+                revision: Revision::default(),
+                leader_epoch: None,
+            };
+            offsets.insert(&group, ("orders", number).into(), committed, events);
+        };
+        let check = |offsets: &Offsets| {
+            let mut uncached = offsets.clone();
+            uncached.bytes.take();
+            assert_eq!(offsets.bytes(), uncached.bytes());
+        };
+        for (number, text) in [(0, "a"), (0, "longer"), (1, ""), (0, "")] {
+            commit(&mut offsets, events, number, text);
+            check(&offsets);
+        }
+        offsets.add_partitions(&"orders".into(), 1, 2..4, events);
+        check(&offsets);
+        offsets.remove(&group, &[("orders", 1).into()], events);
+        check(&offsets);
+        offsets.remove_topic("orders", 1, events);
+        check(&offsets);
+        commit(&mut offsets, events, 0, "");
+        offsets.remove_group(&group, events);
+        assert_eq!(offsets.bytes(), 0);
+    }
 
     #[test]
     fn only_the_groups_that_have_expired_last_are_remembered() {

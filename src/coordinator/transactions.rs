@@ -10,13 +10,15 @@
 //! commands. Those name their transaction by a [`TransactionKey`], so they do nothing when they are
 //! late or repeated.
 
-use super::{Commit, Committed, Coordinator, Event, FactsOf, Millis, ensure_group_name};
+use super::{
+    Commit, Committed, Coordinator, Event, FactsOf, GROUP_NAME_LEN_MAX, Millis, ensure_group_name,
+};
 use crate::error::Reason;
 use crate::record::{Marker, Outcome, Timestamp, TopicPartition};
 use crate::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// The longest timeout of a transaction. It is the default of Flink, and four times Kafka's limit.
@@ -29,12 +31,13 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The most transactional ids.
 const IDS_MAX: usize = 100_000;
-/// The longest transactional id. Each broker keeps all ids in its memory.
-const ID_LEN_MAX: usize = 1024;
+
 /// This many are forgotten at once at the limit, because finding the oldest visits all of them.
 const EVICTED_COUNT: usize = IDS_MAX / 10;
 /// Limits the partitions and offsets of one transaction, as [`TransactionState::len`] counts them.
 const TRANSACTION_LEN_MAX: usize = 4 << 20;
+/// The same limit for all unfinished transactions together.
+const UNFINISHED_LEN_MAX: usize = 64 << 20;
 /// A marker has 31 bits for the number of its transaction.
 const NUMBER_MAX: u32 = i32::MAX as u32;
 
@@ -143,6 +146,9 @@ pub(crate) struct Transactions {
     by_id: BTreeMap<Arc<str>, TransactionState>,
     /// The ids whose transactions are open or ending.
     unfinished: BTreeSet<Arc<str>>,
+    /// A cache for [`Transactions::unfinished_len`], which `set` keeps up to date.
+    #[serde(skip)]
+    unfinished_len: OnceLock<usize>,
 }
 
 impl TransactionState {
@@ -206,7 +212,7 @@ impl TransactionState {
         for (group, offsets) in &self.offsets {
             len += group.len() + 16;
             for (partition, committed) in offsets {
-                len += partition.topic.len() + committed.offset.metadata.len() + 160;
+                len += committed.stored_len(partition);
             }
         }
         len
@@ -310,8 +316,18 @@ impl Transactions {
         self.unfinished.iter().map(|id| (id, &self.by_id[id]))
     }
 
+    /// The sum of [`TransactionState::len`], which is zero for a finished transaction.
+    fn unfinished_len(&self) -> usize {
+        let sum = || self.unfinished().map(|(_, it)| it.len()).sum();
+        *self.unfinished_len.get_or_init(sum)
+    }
+
     /// Sets the state of an id. `None` forgets the id.
     pub(crate) fn set(&mut self, id: Arc<str>, transaction: Option<TransactionState>) {
+        if let Some(len) = self.unfinished_len.get_mut() {
+            *len += transaction.as_ref().map_or(0, TransactionState::len);
+            *len -= self.by_id.get(&id).map_or(0, TransactionState::len);
+        }
         if transaction
             .as_ref()
             .is_some_and(TransactionState::is_unfinished)
@@ -399,6 +415,16 @@ impl Coordinator {
                         TooLarge,
                         "the transaction has too many partitions and offsets: their names and \
                          texts may take {TRANSACTION_LEN_MAX} bytes"
+                    );
+                }
+                let added = changed
+                    .len()
+                    .saturating_sub(old.map_or(0, TransactionState::len));
+                if added > 0 && self.transactions.unfinished_len() + added > UNFINISHED_LEN_MAX {
+                    bail!(
+                        TooLarge,
+                        "the partitions and offsets of all open transactions would take more \
+                         than {UNFINISHED_LEN_MAX} bytes"
                     );
                 }
                 changed.changed_at = *time;
@@ -531,11 +557,11 @@ impl Coordinator {
 }
 
 fn ensure_valid(id: &str, init: &Init) -> Result<()> {
-    if id.len() > ID_LEN_MAX || ensure_group_name(id).is_err() {
+    if ensure_group_name(id).is_err() {
         bail!(
             InvalidInput,
-            "{id:?} is no transactional id: it needs 1 to {ID_LEN_MAX} bytes, and no control \
-             characters"
+            "{id:?} is no transactional id: it needs 1 to {GROUP_NAME_LEN_MAX} bytes, and no \
+             control characters"
         );
     }
     if init.timeout.is_zero() || init.timeout > TIMEOUT_MAX {
@@ -667,6 +693,40 @@ mod tests {
             seen,
         };
         coordinator.apply_to_transactions(&command, &|_| None, 0)
+    }
+
+    #[test]
+    fn open_transactions_have_a_common_limit() -> Result<()> {
+        let mut coordinator = Coordinator::default();
+        let mut apply = |id: i64, action| {
+            let command = TransactionCommand::Change {
+                id: id.to_string().into(),
+                time: 0,
+                action,
+                seen: None,
+            };
+            coordinator.apply_to_transactions(&command, &|_| None, 0)
+        };
+        let producer = |id| ProducerEpoch { id, epoch: 0 };
+        let large = TopicPartition::from((&*"x".repeat(TRANSACTION_LEN_MAX - 32), 0));
+        let add = |id| TransactionAction::AddPartitions(producer(id), vec![large.clone()]);
+        for token in 0..=16 {
+            let init = Init {
+                token,
+                timeout: TIMEOUT_MAX,
+                origin: Origin::Client,
+                current: None,
+            };
+            apply(token, TransactionAction::Init(init))?;
+            assert_eq!(apply(token, add(token)).is_ok(), token < 16);
+        }
+        let key = TransactionKey {
+            producer_id: 0,
+            number: 1,
+        };
+        apply(0, TransactionAction::Abort(key))?;
+        apply(0, TransactionAction::Complete(key))?;
+        apply(16, add(16))
     }
 
     #[test]

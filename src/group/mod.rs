@@ -34,8 +34,8 @@ pub(crate) use member::{Assignment, Member, MemberOptions};
 pub(crate) use store::{LogRecords, OFFSETS_TOPIC};
 
 use crate::coordinator::{
-    Command, CommittedOffset, Coordinator, Event, FactsOf, Host, MemberId, Millis, SessionTimers,
-    TopicFacts, ensure_group_name, to_millis,
+    Command, Committed, CommittedOffset, Coordinator, Event, FactsOf, Host, MemberId, Millis,
+    SessionTimers, TopicFacts, ensure_group_name, to_millis,
 };
 use crate::partition::Partition;
 use crate::receipt::Receipt;
@@ -46,7 +46,8 @@ use crate::{ErrorKind, Result};
 use description::describe_members;
 use parking_lot::Mutex;
 use remote::RemoteGroup;
-use std::collections::BTreeMap;
+use std::cell::{Cell, OnceCell};
+use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
@@ -60,11 +61,52 @@ pub(crate) trait Topics: Send + Sync {
     /// `None` if there is no such topic, or it cannot be read.
     fn facts(&self, name: &str) -> Option<TopicFacts>;
 
+    /// A set that has the name of each topic, and possibly other names. `None` if it cannot be read.
+    fn possible_names(&self) -> Option<HashSet<String>>;
+
     /// The partition of `__consumer_offsets`, if it exists or `create` is set.
     fn offsets_partition(&self, create: bool) -> Result<Option<Partition>>;
 
     /// The leader epoch in which this broker coordinates remote members. `None` if it does not.
     fn coordinator_epoch(&self) -> Option<u32>;
+}
+
+/// Looks up topics for one change of the coordinator, whose lock is held meanwhile.
+///
+/// Each missing topic costs a system call, and a client can subscribe to thousands of them. So
+/// after a few, the directory is listed once instead.
+struct TopicLookup<'a> {
+    topics: &'a dyn Topics,
+    missing_count: Cell<usize>,
+    possible_names: OnceCell<Option<HashSet<String>>>,
+}
+
+impl<'a> TopicLookup<'a> {
+    const MISSING_MAX: usize = 64;
+
+    fn new(topics: &'a dyn Topics) -> Self {
+        Self {
+            topics,
+            missing_count: Cell::new(0),
+            possible_names: OnceCell::new(),
+        }
+    }
+
+    fn facts(&self, name: &str) -> Option<TopicFacts> {
+        if self.missing_count.get() >= Self::MISSING_MAX
+            && let Some(names) = self
+                .possible_names
+                .get_or_init(|| self.topics.possible_names())
+            && !names.contains(name)
+        {
+            return None;
+        }
+        let facts = self.topics.facts(name);
+        if facts.is_none() {
+            self.missing_count.update(|count| count + 1);
+        }
+        facts
+    }
 }
 
 /// The groups of a broker.
@@ -256,11 +298,8 @@ impl Groups {
         }
         let mut coordinator = self.coordinator.lock();
         let now = self.timer.clock.now();
-        change(
-            &mut coordinator,
-            &|name| self.topics.facts(name),
-            to_millis(now),
-        );
+        let lookup = TopicLookup::new(&*self.topics);
+        change(&mut coordinator, &|name| lookup.facts(name), to_millis(now));
         let mut has_left = false;
         for (group, event) in coordinator.take_events() {
             has_left |= matches!(event, Event::Away);
@@ -419,8 +458,18 @@ impl Groups {
         partition: &TopicPartition,
         topic_id: u128,
     ) -> Option<CommittedOffset> {
+        Some(self.last_commit(group, partition, topic_id)?.offset)
+    }
+
+    /// Like [`Groups::committed`], with all that is stored beside the offset.
+    pub(crate) fn last_commit(
+        &self,
+        group: &Arc<str>,
+        partition: &TopicPartition,
+        topic_id: u128,
+    ) -> Option<Committed> {
         let committed = self.log.last_commit(group, partition)?;
-        (committed.topic_id == topic_id).then_some(committed.offset)
+        (committed.topic_id == topic_id).then_some(committed)
     }
 
     /// Describes a group. `open` returns the id and a partition of a topic, if the topic exists.

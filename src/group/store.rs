@@ -192,7 +192,9 @@ impl OffsetLog {
             Some(to_millis(clock.now()) - age)
         };
         let mut offsets = Offsets::default();
-        let Offsets { groups, expired } = &mut offsets;
+        let Offsets {
+            groups, expired, ..
+        } = &mut offsets;
         for records in partition.read(partition.log_start_offset()) {
             for record in &records? {
                 let (key, value) = (
@@ -734,10 +736,11 @@ fn encode_offset(committed: &Committed, now: Timestamp) -> Vec<u8> {
         topic_id,
         offset,
         revision,
+        leader_epoch,
     } = committed;
     let mut value = OFFSET_VERSION.to_be_bytes().to_vec();
     value.extend(offset.offset.to_be_bytes());
-    value.extend((-1_i32).to_be_bytes()); // no leader epoch
+    value.extend(leader_epoch.map_or(-1, u32::cast_signed).to_be_bytes());
     // A length in one or two bytes of seven bits, one more than it is.
     match offset.metadata.len() + 1 {
         len @ ..0x80 => value.push(len as u8),
@@ -840,7 +843,7 @@ impl Fields<'_> {
 
     fn committed(&mut self) -> Option<Committed> {
         let offset = self.take().map(u64::from_be_bytes)?;
-        self.take::<4>()?;
+        let leader_epoch = self.take().map(i32::from_be_bytes)?;
         let [first] = self.take()?;
         let high = if first < 0x80 {
             0
@@ -863,6 +866,7 @@ impl Fields<'_> {
             topic_id,
             offset: CommittedOffset { offset, metadata },
             revision,
+            leader_epoch: leader_epoch.try_into().ok(),
         })
     }
 

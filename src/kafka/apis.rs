@@ -8,8 +8,8 @@ use crate::kafka::call::{Call, Needs, Reply, Session};
 use crate::kafka::memory::Reservation;
 use crate::kafka::wire::{self, *};
 use crate::kafka::{
-    classic, codes, configs, fetch, groups, heartbeats, metadata, offsets, produce, replicas, sasl,
-    topics, transactions,
+    classic, codes, configs, fetch, groups, heartbeats, metadata, offsets, partition_lists,
+    produce, replicas, sasl, topics, transactions,
 };
 use crate::{Error, Result};
 use parking_lot::Mutex;
@@ -273,7 +273,7 @@ fn dispatch(session: &Arc<Session>, frame: Bytes, needs: &Arc<Mutex<Needs>>) -> 
 
 fn decode_and_call<R, F>(mut call: Call, frame: Bytes, function: fn(Call, R) -> F) -> Result<Work>
 where
-    R: RequestResponsePair,
+    R: RequestResponsePair + 'static,
     F: Future<Output: Into<Reply<R::Response>>> + Send + 'static,
 {
     let version = call.version;
@@ -283,7 +283,9 @@ where
         wire::limit_produce_entries(body.clone(), version, PRODUCE_ENTRIES_MAX)?;
     }
     call.client_id = header.client_id.unwrap_or_default();
-    let work = function(call, wire::decode(&mut body, version)?);
+    let mut request = wire::decode(&mut body, version)?;
+    partition_lists::limit(&mut request)?;
+    let work = function(call, request);
     let correlation_id = header.correlation_id;
     let encode = move |response| wire::encode_response(&response, version, correlation_id);
     Ok(Box::pin(async move {

@@ -197,7 +197,7 @@ pub(crate) fn to_subscription<'a>(names: impl Iterator<Item = &'a str>) -> Subsc
     }
 }
 
-/// Leaves out the names and numbers that no partition can have.
+/// The partitions in order, each once. Leaves out the names and numbers that none can have.
 fn to_partitions<'a>(topics: impl Iterator<Item = (&'a str, &'a [i32])>) -> Vec<TopicPartition> {
     let mut partitions = Vec::new();
     for (name, numbers) in topics.filter(|(name, _)| crate::topic::check_name(name).is_ok()) {
@@ -208,6 +208,8 @@ fn to_partitions<'a>(topics: impl Iterator<Item = (&'a str, &'a [i32])>) -> Vec<
             TopicPartition { topic, partition }
         }));
     }
+    partitions.sort_unstable();
+    partitions.dedup();
     partitions
 }
 
@@ -324,7 +326,6 @@ fn to_share(bytes: &Bytes, protocol_type: &str) -> Share {
     {
         let topics = share.assigned_partitions.iter();
         partitions = to_partitions(topics.map(|it| (&*it.topic, &*it.partitions)));
-        partitions.sort_unstable();
     }
     let bytes = Metadata(bytes.to_vec());
     Share { bytes, partitions }

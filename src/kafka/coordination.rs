@@ -3,7 +3,9 @@
 //! Each broker of a cluster has a copy of the coordinator, but only one takes these requests,
 //! because it has to time the members. The others send the client to look for it.
 
-use crate::coordinator::{Action, Command, MemberId, Members, ensure_group_name};
+use crate::coordinator::{
+    Action, Command, MemberId, Members, ensure_group_name, ensure_remote_bytes_fit,
+};
 use crate::group::{Groups, LogRecords};
 use crate::kafka::access::{Operation, Resource};
 use crate::kafka::call::Call;
@@ -150,6 +152,9 @@ impl<'a> GroupCall<'a> {
     }
 
     pub(crate) async fn submit(&self, member: &MemberId, action: Action) -> Answer<()> {
+        // An action can be far larger than its request, because each partition repeats the name of
+        // its topic. A cluster would store it in its log before the coordinator refuses it.
+        ensure_remote_bytes_fit(action.remote_bytes())?;
         let command = Command::Member {
             group: self.name.clone(),
             member: member.clone(),

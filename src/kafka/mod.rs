@@ -22,7 +22,7 @@
 //                   one `async fn` for each API. They know no socket and need no runtime
 //     coordination  the way of such a function to the coordinator of the groups
 //     call          what such a function can use: the broker, the client, permissions, a timeout
-//     leaders  options  users  access  tls  memory
+//     leaders  options  users  access  tls  memory  partition_lists
 
 mod access;
 mod apis;
@@ -39,6 +39,7 @@ mod memory;
 mod metadata;
 mod offsets;
 mod options;
+mod partition_lists;
 mod produce;
 mod replicas;
 mod sasl;

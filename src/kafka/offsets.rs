@@ -41,11 +41,14 @@ pub(crate) async fn offset_commit(
         };
         let mut partitions = Vec::new();
         for partition in &sent.partitions {
-            let (number, offset) = (partition.partition_index, partition.committed_offset);
-            let metadata = partition.committed_metadata.as_deref();
+            let number = partition.partition_index;
+            let sent = SentOffset {
+                offset: partition.committed_offset,
+                leader_epoch: partition.committed_leader_epoch,
+                metadata: partition.committed_metadata.as_deref(),
+            };
             let prepared = topic.as_ref().map_err(Clone::clone);
-            let prepared =
-                prepared.and_then(|it| prepare_entry(&call, it, number, offset, metadata));
+            let prepared = prepared.and_then(|it| prepare_entry(&call, it, number, sent));
             partitions.push(message!(OffsetCommitResponsePartition {
                 partition_index: number,
                 error_code: code(&prepared),
@@ -72,23 +75,30 @@ pub(crate) async fn offset_commit(
     response
 }
 
+/// What a commit says about one partition.
+pub(crate) struct SentOffset<'a> {
+    pub(crate) offset: i64,
+    /// Negative if the client does not know it.
+    pub(crate) leader_epoch: i32,
+    pub(crate) metadata: Option<&'a str>,
+}
+
 /// Checks one offset of a commit. Also returns the records that have to be durable before it is.
 pub(crate) fn prepare_entry(
     call: &Call,
     topic: &Topic,
     number: i32,
-    offset: i64,
-    metadata: Option<&str>,
+    sent: SentOffset<'_>,
 ) -> Answer<(CommitEntry, Option<LogRecords>)> {
     let partition = find_partition(call, topic, number)?;
-    let metadata = metadata.unwrap_or_default();
+    let metadata = sent.metadata.unwrap_or_default();
     if metadata.len() > METADATA_LEN_MAX {
         refuse!(
             OFFSET_METADATA_TOO_LARGE,
             "the limit is {METADATA_LEN_MAX} bytes"
         );
     }
-    let Ok(offset) = u64::try_from(offset) else {
+    let Ok(offset) = u64::try_from(sent.offset) else {
         refuse!(OFFSET_OUT_OF_RANGE, "an offset cannot be negative");
     };
     let (mut revision, mut before) = (Revision::default(), None);
@@ -109,6 +119,7 @@ pub(crate) fn prepare_entry(
             topic_id: topic.id(),
             offset: CommittedOffset::new(offset).metadata(metadata),
             revision,
+            leader_epoch: sent.leader_epoch.try_into().ok(),
         },
     };
     Ok((entry, before))
@@ -185,6 +196,7 @@ pub(crate) async fn offset_fetch(call: Call, request: OffsetFetchRequest) -> Off
         message!(OffsetFetchResponsePartition {
             partition_index: partition.partition_index,
             committed_offset: partition.committed_offset,
+            committed_leader_epoch: partition.committed_leader_epoch,
             metadata: partition.metadata,
             error_code: partition.error_code,
         })
@@ -245,9 +257,10 @@ async fn fetch_group(
                 committed_offset: -1,
             });
             match find(number) {
-                Ok(Some(CommittedOffset { offset, metadata })) => {
-                    described.committed_offset = to_i64(offset);
-                    described.metadata = Some((*metadata).into());
+                Ok(Some(committed)) => {
+                    described.committed_offset = to_i64(committed.offset.offset);
+                    described.committed_leader_epoch = committed.leader_epoch.map_or(-1, to_i32);
+                    described.metadata = Some((*committed.offset.metadata).into());
                 }
                 Ok(None) => {}
                 Err(error_code) => described.error_code = error_code,
@@ -266,7 +279,7 @@ fn find_offset(
     topic: &Topic,
     number: i32,
     stability: Stability,
-) -> Answer<Option<CommittedOffset>> {
+) -> Answer<Option<Committed>> {
     let Ok(number) = u32::try_from(number) else {
         return Ok(None);
     };
@@ -280,7 +293,21 @@ fn find_offset(
         }
     }
     let groups = &group.coordination.groups;
-    Ok(groups.committed(&group.name, &partition, topic.id()))
+    let Some(mut committed) = groups.last_commit(&group.name, &partition, topic.id()) else {
+        return Ok(None);
+    };
+    // An offset that was copied from another cluster can have a higher epoch than the partition.
+    // Java's consumer would then ignore all metadata as outdated, and never fetch.
+    let present = group
+        .coordination
+        .call
+        .cluster()
+        .placement(topic, number)
+        .epoch;
+    committed
+        .leader_epoch
+        .take_if(|epoch| to_i32(*epoch) > present);
+    Ok(Some(committed))
 }
 
 pub(crate) async fn offset_delete(

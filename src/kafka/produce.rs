@@ -21,7 +21,7 @@ use crate::partition::{Condition, Partition};
 use crate::receipt::{Durability, Receipt};
 use crate::record::{BatchRef, Compression, RECORDS_LEN_MAX, SealedBatch, TimestampSource};
 use crate::topic::Topic;
-use std::collections::HashSet;
+
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
@@ -216,8 +216,7 @@ pub(crate) async fn describe_producers(
             current_txn_start_offset: producer.transaction_start.map_or(-1, to_i64),
         })
     };
-    // Each partition is described once. Otherwise a small request could ask for a huge response.
-    let (mut response, mut seen) = (DescribeProducersResponse::default(), HashSet::new());
+    let mut response = DescribeProducersResponse::default();
     for wanted in &request.topics {
         let topic = call.topic(&wanted.name, Operation::Read);
         let find = |number| -> Answer<_> {
@@ -234,11 +233,10 @@ pub(crate) async fn describe_producers(
                 active_producers: found.into_iter().flatten().map(describe).collect(),
             })
         };
-        let numbers = wanted.partition_indexes.iter();
-        let numbers = numbers.filter(|number| seen.insert((&*wanted.name, **number)));
+
         response.topics.push(message!(TopicResponse {
             name: wanted.name.clone(),
-            partitions: numbers.map(answer).collect(),
+            partitions: wanted.partition_indexes.iter().map(answer).collect(),
         }));
     }
     response

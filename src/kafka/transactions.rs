@@ -13,7 +13,7 @@ use crate::kafka::call::Call;
 use crate::kafka::codes::{self, Answer, code};
 use crate::kafka::coordination::{Coordination, GroupCall, ensure_instance, to_refusal};
 use crate::kafka::heartbeats::compile;
-use crate::kafka::offsets::{find_partition, prepare_entry};
+use crate::kafka::offsets::{SentOffset, find_partition, prepare_entry};
 use crate::kafka::wire::add_partitions_to_txn_response::{
     AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
 };
@@ -203,11 +203,14 @@ pub(crate) async fn txn_offset_commit(
         let topic = topic.and_then(|_| call.topic(&sent.name, Operation::Read));
         let mut partitions = Vec::new();
         for partition in &sent.partitions {
-            let (number, offset) = (partition.partition_index, partition.committed_offset);
-            let metadata = partition.committed_metadata.as_deref();
+            let number = partition.partition_index;
+            let sent = SentOffset {
+                offset: partition.committed_offset,
+                leader_epoch: partition.committed_leader_epoch,
+                metadata: partition.committed_metadata.as_deref(),
+            };
             let prepared = topic.as_ref().map_err(Clone::clone);
-            let prepared =
-                prepared.and_then(|it| prepare_entry(&call, it, number, offset, metadata));
+            let prepared = prepared.and_then(|it| prepare_entry(&call, it, number, sent));
             partitions.push(message!(TxnOffsetCommitResponsePartition {
                 partition_index: number,
                 error_code: code(&prepared),

@@ -317,6 +317,12 @@ fn with_manual_clock() -> (Fixture, Clock) {
     (Fixture { broker, server }, clock)
 }
 
+fn open(disk: &SimDisk) -> Fixture {
+    let broker = Broker::options().open_in(disk.root()).unwrap();
+    let server = KafkaServer::bind(&broker, "127.0.0.1:0").unwrap();
+    Fixture { broker, server }
+}
+
 fn member_count(fixture: &Fixture) -> usize {
     fixture
         .broker
@@ -422,6 +428,101 @@ fn the_members_of_all_groups_have_a_limit_of_memory() {
     });
     assert_eq!(fixture.client().call(2, leave).error_code, 0);
     assert_eq!(join(10).error_code, 0);
+}
+
+/// A join whose subscription is replaced.
+fn join_with(subscription: &ConsumerProtocolSubscription) -> JoinGroupRequest {
+    let mut bytes = BytesMut::new();
+    encode_consumer_protocol_subscription(&mut bytes, subscription, ApiVersion::new(1)).unwrap();
+    let mut request = join_request("range", &[]);
+    request.protocols[0].metadata = bytes.freeze();
+    request
+}
+
+#[test]
+fn missing_topics_of_a_member_are_not_looked_up_one_by_one() {
+    let disk = SimDisk::new(0);
+    let fixture = open(&disk);
+    fixture
+        .broker
+        .create_topic("orders", TopicOptions::new())
+        .unwrap();
+    let missing = (0..5000).map(|number| format!("missing-{number}").into());
+    let request = join_with(&message!(ConsumerProtocolSubscription {
+        topics: missing.chain(["orders".into()]).collect()
+    }));
+    let before = disk.count(annals::disk::Operation::Open);
+    assert_eq!(fixture.client().call(3, request).error_code, 0);
+    assert!(disk.count(annals::disk::Operation::Open) - before < 500);
+}
+
+#[test]
+fn a_partition_that_a_request_repeats_counts_once() {
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
+    let mut request = commit_request("orders", 0, 1);
+    request.topics[0].partitions = vec![request.topics[0].partitions[0].clone(); 1000];
+    request.topics.extend(commit_request("orders", 0, 2).topics);
+    let response = client.call(9, request);
+    assert_eq!(
+        response.topics.iter().flat_map(|it| &it.partitions).count(),
+        1
+    );
+    assert_eq!(committed(&mut client), Ok(vec![(0, 2)]));
+
+    // Each of these entries would count with the name of its topic, and exceed the limit.
+    let owned = message!(consumer_protocol_subscription::TopicPartition {
+        topic: "x".repeat(200).into(),
+        partitions: vec![0; 80_000],
+    });
+    let request = join_with(&message!(ConsumerProtocolSubscription {
+        owned_partitions: vec![owned; 2]
+    }));
+    assert_eq!(client.call(3, request).error_code, 0);
+
+    let topics = ["one", "other"].map(|name| {
+        message!(describe_producers_request::TopicRequest {
+            name: name.into(),
+            partition_indexes: (0..50_001).collect(),
+        })
+    });
+    let topics = topics.to_vec();
+    client.send(0, &message!(DescribeProducersRequest { topics: topics }));
+    assert!(client.is_closed());
+}
+
+#[test]
+fn the_name_of_a_group_has_a_limit() {
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
+    let mut commit = |group: String| {
+        let mut request = commit_request("orders", 0, 0);
+        request.group_id = group.into();
+        client.call(9, request).topics[0].partitions[0].error_code
+    };
+    assert_eq!(commit("x".repeat(1024)), 0);
+    assert_eq!(commit("x".repeat(1025)), 24);
+}
+
+#[test]
+fn the_leader_epoch_of_a_commit_is_stored_unless_the_partition_has_not_reached_it() {
+    let disk = SimDisk::new(0);
+    let fixture = open(&disk);
+    let three = TopicOptions::new().partitions(3);
+    fixture.broker.create_topic("orders", three).unwrap();
+    for (partition, epoch) in [(0, 0), (1, -1), (2, 7)] {
+        let mut request = commit_request("orders", partition, 0);
+        request.topics[0].partitions[0].committed_leader_epoch = epoch;
+        fixture.client().call(9, request);
+    }
+    let request = message!(OffsetFetchRequest {
+        group_id: GROUP.into(),
+        topics: None
+    });
+    let response = open(&disk.after_power_cut()).client().call(7, request);
+    let partitions = response.topics[0].partitions.iter();
+    let epochs = Vec::from_iter(partitions.map(|it| it.committed_leader_epoch));
+    assert_eq!(epochs, [0, -1, -1]);
 }
 
 #[test]
@@ -612,11 +713,7 @@ fn a_pattern_matches_whole_names_and_later_topics() {
 #[test]
 fn offsets_survive_a_power_cut_and_can_be_deleted() {
     let disk = SimDisk::new(0);
-    let open = |disk: &SimDisk| {
-        let broker = Broker::options().open_in(disk.root()).unwrap();
-        let server = KafkaServer::bind(&broker, "127.0.0.1:0").unwrap();
-        Fixture { broker, server }
-    };
+
     let fixture = open(&disk);
     fixture
         .broker

@@ -1157,6 +1157,7 @@ fn wrong_proposals_stop_no_shard() {
                 topic_id: ORDERS,
                 offset: crate::CommittedOffset::new(0).metadata(metadata),
                 revision: Default::default(),
+                leader_epoch: None,
             },
         };
         Command::from(coordinator::Command::Commit(Commit {

@@ -40,6 +40,7 @@ fn commands() -> Vec<Command> {
             topic_id: 1 << 100,
             offset: crate::CommittedOffset::new(3).metadata("by anna"),
             revision: Default::default(),
+            leader_epoch: None,
         },
     };
     vec![

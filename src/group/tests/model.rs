@@ -33,6 +33,10 @@ impl Topics for TopicList {
         self.0.lock().get(name).copied()
     }
 
+    fn possible_names(&self) -> Option<std::collections::HashSet<String>> {
+        None
+    }
+
     fn offsets_partition(&self, _: bool) -> Result<Option<Partition>> {
         Ok(None)
     }

@@ -1,0 +1,87 @@
+//! Bounds the lists of partitions in a request, before the function of its API sees them.
+//!
+//! A few bytes of a request name a partition. Serving it may take a read, a sync, or an error
+//! message. So without these limits, a small request could cost much time and memory.
+
+use crate::Result;
+use crate::kafka::wire::*;
+use std::any::Any;
+use std::collections::{HashMap, HashSet};
+use std::hash::Hash;
+
+/// Removes repeated partitions from a request. As in Kafka, the last entry of a partition counts.
+///
+/// Produce is not in this table, because each of its entries is an append of its own. OffsetFetch
+/// merges its lists itself.
+///
+/// # Errors
+/// `TooLarge` if the request names more than [`ELEMENTS_MAX`] different partitions.
+pub(crate) fn limit(request: &mut dyn Any) -> Result<()> {
+    macro_rules! table {
+        ($($request:ident.$topics:ident: $topic:ident => $name:expr,
+            $partitions:ident $(.$number:ident)?;)*) => {
+            $(if let Some(request) = request.downcast_mut::<$request>() {
+                let topics = request.$topics.as_topics().iter_mut();
+                let lists = topics.map(|$topic| ($name, &mut $topic.$partitions));
+                return remove_repeated(lists, |partition| (*partition)$(.$number)?);
+            })*
+        };
+    }
+    table! {
+        FetchRequest.topics:
+            it => (it.topic.clone(), it.topic_id.to_bytes()), partitions.partition;
+        ListOffsetsRequest.topics: it => it.name.clone(), partitions.partition_index;
+        OffsetForLeaderEpochRequest.topics: it => it.topic.clone(), partitions.partition;
+        OffsetCommitRequest.topics: it => it.name.clone(), partitions.partition_index;
+        OffsetDeleteRequest.topics: it => it.name.clone(), partitions.partition_index;
+        TxnOffsetCommitRequest.topics: it => it.name.clone(), partitions.partition_index;
+        AddPartitionsToTxnRequest.v3_and_below_topics: it => it.name.clone(), partitions;
+        DeleteRecordsRequest.topics: it => it.name.clone(), partitions.partition_index;
+        DescribeProducersRequest.topics: it => it.name.clone(), partition_indexes;
+        DescribeLogDirsRequest.topics: it => it.topic.clone(), partitions;
+        DescribeQuorumRequest.topics: it => it.topic_name.clone(), partitions.partition_index;
+        ElectLeadersRequest.topic_partitions: it => it.topic.clone(), partitions;
+        AlterPartitionReassignmentsRequest.topics:
+            it => it.name.clone(), partitions.partition_index;
+    }
+    Ok(())
+}
+
+/// A list of topics. In some requests it can be null.
+trait TopicList<T> {
+    fn as_topics(&mut self) -> &mut [T];
+}
+
+impl<T> TopicList<T> for Vec<T> {
+    fn as_topics(&mut self) -> &mut [T] {
+        self
+    }
+}
+
+impl<T> TopicList<T> for Option<Vec<T>> {
+    fn as_topics(&mut self) -> &mut [T] {
+        self.as_deref_mut().unwrap_or_default()
+    }
+}
+
+fn remove_repeated<'a, Name: Eq + Hash, Entry: 'a>(
+    lists: impl DoubleEndedIterator<Item = (Name, &'a mut Vec<Entry>)>,
+    number_of: impl Fn(&Entry) -> i32,
+) -> Result<()> {
+    let mut seen = HashMap::<Name, HashSet<i32>>::new();
+    let mut count = 0;
+    for (topic, partitions) in lists.rev() {
+        let seen = seen.entry(topic).or_default();
+        partitions.reverse();
+        partitions.retain(|partition| seen.insert(number_of(partition)));
+        partitions.reverse();
+        count += partitions.len();
+        if count > ELEMENTS_MAX {
+            bail!(
+                TooLarge,
+                "a request names more than {ELEMENTS_MAX} partitions, which is the limit"
+            );
+        }
+    }
+    Ok(())
+}
