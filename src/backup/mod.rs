@@ -245,16 +245,28 @@ impl Backup {
                 );
             }
         }
-        let names = self.source.names()?;
-        if !ends.is_empty() && !names.iter().any(|name| ends.contains_key(name)) {
+        if !ends.is_empty() && !self.has_topic_in_common()? {
             bail!(
                 AlreadyExists,
-                "{path} is a backup of other topics than those in {}, and a new backup would \
-                 delete them. Remove the directory, or choose another one",
+                "{path} is a backup of other topics than those in {}, even if they have the same \
+                 names, and a new backup would delete them. Remove the directory, or choose \
+                 another one",
                 self.source.path().display()
             );
         }
         Ok(())
+    }
+
+    /// Whether the source and the target have a topic with the same id. Names prove nothing: a
+    /// program that starts on an empty disk creates its topics again.
+    fn has_topic_in_common(&self) -> Result<bool> {
+        for (name, id) in self.copies.keys() {
+            let topic = retry(|| find_topic(&*self.source, name))?;
+            if topic.is_some_and(|topic| topic.id == *id) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn read_manifest(&self) -> Result<Ends> {

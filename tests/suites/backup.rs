@@ -395,3 +395,20 @@ fn a_backup_does_not_overwrite_other_data() -> Result<()> {
     assert_refused(&broker, &target, "was written to");
     Ok(())
 }
+
+#[test]
+fn a_broker_that_has_lost_its_disk_does_not_overwrite_its_backup() -> Result<()> {
+    let start_service = |seed: u64| -> Result<Broker> {
+        let broker = open(&SimDisk::new(seed))?;
+        broker.create_topic("orders", small())?;
+        Ok(broker)
+    };
+    let (broker, target) = (start_service(1)?, SimDisk::new(2));
+    append(&log(&broker, "orders")?, 0)?;
+    broker.backup_in(target.root())?;
+
+    let error = start_service(3)?.backup_in(target.root()).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::AlreadyExists);
+    assert_eq!(contents(&open(&target)?)?, contents(&broker)?);
+    Ok(())
+}
