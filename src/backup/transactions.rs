@@ -6,7 +6,7 @@
 //! the first of those. Opening the backup then finishes the transactions, as after a power cut.
 
 use super::changed;
-use super::snapshot::Snapshot;
+use super::snapshot::{Header, Snapshot};
 use crate::Result;
 use crate::broker::{TRANSACTIONS_TOPIC, decode_transaction};
 use crate::coordinator::{Status, TransactionState};
@@ -24,6 +24,8 @@ type States = BTreeMap<Arc<str>, TransactionState>;
 pub(super) struct Moment {
     /// Where each partition ended shortly before the moment. What lies below needs no check.
     floors: BTreeMap<TopicPartition, u64>,
+    /// The segments that these partitions had then.
+    segments: BTreeSet<Header>,
     /// By producer id: its state before the floors were noted, and at the moment.
     before: BTreeMap<i64, TransactionState>,
     producers: BTreeMap<i64, TransactionState>,
@@ -46,8 +48,10 @@ impl Moment {
         let first = take_log()?;
         for (id, directory) in &directories {
             if ![&log_id, &offsets_id].contains(id) {
-                let end = Snapshot::describe(directory).map_err(|it| it.at(id))?.end();
-                moment.floors.insert((*id).clone(), end);
+                let listed = Snapshot::describe(directory).map_err(|it| it.at(id))?;
+                moment.floors.insert((*id).clone(), listed.end());
+                let headers = listed.parts.iter().map(|part| part.header);
+                moment.segments.extend(headers);
             }
         }
 
@@ -121,6 +125,8 @@ impl Moment {
         let mut unmarked = BTreeMap::new();
         // The producers whose last known transaction has its marker here.
         let mut marked = BTreeSet::new();
+        // Whether the backup aborts a transaction that the broker has committed since the moment.
+        let mut undoes_commit = false;
         snapshot.read_batches(floor.max(snapshot.start()), |batch| {
             let offset = batch.base_offset();
             let Some(marker) = batch.marker() else {
@@ -134,11 +140,19 @@ impl Moment {
                 Some(known) if marker.transaction < known.number => return,
                 Some(known) if marker.transaction > known.number => end = end.min(first),
                 Some(known) if known.status != Status::Open => {}
-                Some(known) if known.partitions.contains(id) => end = end.min(offset),
+                Some(known) if known.partitions.contains(id) => {
+                    end = end.min(offset);
+                    undoes_commit |= marker.outcome == Outcome::Committed;
+                }
                 _ => end = end.min(first),
             }
             marked.insert(marker.producer_id);
         })?;
+        // Compaction may have removed the values that this transaction has replaced.
+        let mut complete = snapshot.parts.iter().filter(|part| part.name.is_complete());
+        if undoes_commit && complete.any(|part| !self.segments.contains(&part.header)) {
+            return Err(changed("a partition was compacted after a commit"));
+        }
         for (producer_id, first) in unmarked {
             if marked.contains(&producer_id) || !self.may_be_unfinished(producer_id, id)? {
                 end = end.min(first);
@@ -181,4 +195,47 @@ fn replace(
 fn by_producer(states: States) -> BTreeMap<i64, TransactionState> {
     let states = states.into_values();
     states.map(|state| (state.producer.id, state)).collect()
+}
+
+#[cfg(all(test, feature = "sim"))]
+mod tests {
+    use super::*;
+    use crate::ErrorKind;
+    use crate::broker::Broker;
+    use crate::disk::SimDisk;
+    use crate::record::Record;
+    use crate::schedule::Maintenance;
+    use crate::settings::{Compaction, TopicOptions};
+    use std::time::Duration;
+
+    #[test]
+    fn a_commit_is_not_left_out_after_compaction_has_relied_on_it() -> Result<()> {
+        let disk = SimDisk::new(1);
+        let options = Broker::options().maintenance(Maintenance::Manual);
+        let broker = options.open_in(disk.root())?;
+        let by_key = Compaction::ByKey(Duration::from_secs(60));
+        let topic = broker.create_topic("prices", TopicOptions::new().compaction(by_key))?;
+        let prices = topic.partition(0)?;
+        prices.append([Record::new("old").key("tea")]).wait()?;
+        let unbuffered = broker.transactional_producer("shop").buffer_bytes(1);
+        let mut producer = unbuffered.build()?;
+        let mut transaction = producer.begin()?;
+        transaction.send(&topic, Record::new("new").key("tea"))?;
+        prices.log().roll()?;
+
+        let id = TopicPartition::from(("prices", 0));
+        let log_id = TopicPartition::from((TRANSACTIONS_TOPIC, 0));
+        let open = |name: &str| disk.root().open_directory(name)?.open_directory("0");
+        let (directory, log_directory) = (open("prices")?, open(TRANSACTIONS_TOPIC)?);
+        let directories = [(&id, &directory), (&log_id, &log_directory)];
+        let moment = Moment::find(BTreeMap::from(directories))?;
+        let end = || moment.end(&id, &Snapshot::take(&directory, |_| true)?);
+
+        // The backup ends before the marker, so it aborts the transaction and needs the old value.
+        transaction.commit()?;
+        assert_eq!(end()?, 2);
+        prices.maintain()?;
+        assert_eq!(end().unwrap_err().kind(), ErrorKind::Conflict);
+        Ok(())
+    }
 }
