@@ -127,7 +127,8 @@ pub(super) fn compact_now(log: &Log) -> Result<()> {
         let is_dirty = log.settings.needs_keys() && compacted_to.max(start) < end;
         let last_offset = match unless(ErrorKind::OutOfRange, lag::has_deleted_records(log))? {
             _ if is_dirty => end - 1,
-            Some(true) => start - 1,
+            // A deletion may have moved the start since it was read.
+            Some(true) => log.bounds.start() - 1,
             Some(false) => return Ok(()),
             // The first segment was deleted meanwhile.
             None => continue,
