@@ -149,15 +149,25 @@ fn process(broker: &Broker, step: usize, seed: u64, progress: &Progress) -> Resu
 
 /// Checks a backup that began after `written` records and `committed` of their commits.
 fn check(restored: &Broker, written: u64, committed: u64) -> Result<()> {
-    for name in ["recent", "orders"] {
+    // The retention keeps at least one full segment, and the other topics keep everything.
+    for (name, kept_min) in [("recent", 10), ("orders", u64::MAX)] {
         let log = log(restored, name)?;
         let offsets = log.log_start_offset()..log.log_end_offset();
         let mut found: Vec<_> = numbers(restored, name)?.into_values().flatten().collect();
         found.sort_unstable();
         assert!(offsets.end >= written, "{name} lacks records");
+        let start_max = offsets.end.saturating_sub(kept_min);
+        assert!(offsets.start <= start_max, "{name} lacks its first records");
         assert!(found.into_iter().eq(offsets), "{name} has other records");
     }
-    assert!(log(restored, "shared")?.log_end_offset() >= written);
+    let shared = numbers(restored, "shared")?;
+    assert!(shared.values().flatten().count() as u64 >= written);
+    for name in restored.topics()? {
+        let topic = restored.topic(&name)?;
+        for partition in 0..topic.partition_count() {
+            assert_eq!(topic.partition(partition)?.verify()?, [], "{name}");
+        }
+    }
     let end = log(restored, "latest")?.log_end_offset();
     assert!(end >= written);
     let latest = numbers(restored, "latest")?;
