@@ -6,7 +6,7 @@ use annals::disk::{Fault, Operation, SimDisk};
 use annals::streams::Output;
 use annals::{
     Activity, Broker, BrokerOptions, Clock, Compaction, Durability, ErrorKind, Maintenance,
-    Partition, Record, RecordRef, Result, Topic, TopicOptions,
+    Partition, Record, RecordRef, Result, Retention, Timestamp, Topic, TopicOptions,
 };
 use fastrand::Rng;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -427,6 +427,23 @@ fn a_full_disk_after_a_power_cut_only_delays_the_replay() -> Result<()> {
     broker.delete_topic("other")?;
     disk.set_budget(u64::MAX);
     assert_eq!(record_counts(&broker)?, [1, 1]);
+    Ok(())
+}
+
+#[test]
+fn a_replay_does_not_make_records_older() -> Result<()> {
+    let clock = Clock::manual(Timestamp::from_millis(1_700_000_000_000));
+    let disk = SimDisk::new(1);
+    let broker = options(&clock).open_in(disk.root())?;
+    let topic = TopicOptions::new().retention(Retention::Age(Duration::from_secs(100)));
+    let topic = broker.create_topic("t", topic.partitions(2))?;
+    flush_all(&broker, &topic, "a")?;
+    let restarted = options(&clock).open_in(with_journal_alone(&disk, 2)?.root())?;
+    for (seconds, count) in [(0, 1), (90, 1), (20, 0)] {
+        clock.advance(Duration::from_secs(seconds));
+        restarted.maintain();
+        assert_eq!(record_counts(&restarted)?, [count; 2], "{seconds} s later");
+    }
     Ok(())
 }
 

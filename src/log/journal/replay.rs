@@ -8,6 +8,7 @@ use super::file::{self, Entry, FileName, PartitionKey, Place};
 use crate::disk::Directory;
 use crate::error::unless;
 use crate::log::state::StateFile;
+use crate::record::Timestamp;
 use crate::segment::{Name, Segment};
 use crate::{Error, ErrorKind, Result};
 use std::collections::BTreeMap;
@@ -51,12 +52,12 @@ impl Replay {
     }
 
     /// Writes the entries into the partition's `directory`, and syncs them. The partition does not
-    /// need the journal afterwards.
-    pub(super) fn run(&self, directory: &Arc<dyn Directory>) -> Result<()> {
+    /// need the journal afterwards. `now` is the time of day.
+    pub(super) fn run(&self, directory: &Arc<dyn Directory>, now: Timestamp) -> Result<()> {
         let mut state = StateFile::read(directory.clone())?;
         self.segments
             .values()
-            .try_for_each(|segment| segment.run(&mut state))
+            .try_for_each(|segment| segment.run(&mut state, now))
     }
 
     /// Whether the files in `directory` have all batches of the entries.
@@ -105,7 +106,7 @@ impl SegmentWrites {
         Ok(was_never_synced.then_some(Name::New(mark.sequence)))
     }
 
-    fn run(&self, state: &mut StateFile) -> Result<()> {
+    fn run(&self, state: &mut StateFile, now: Timestamp) -> Result<()> {
         let Some(name) = self.target(state)? else {
             return Ok(());
         };
@@ -134,8 +135,11 @@ impl SegmentWrites {
         }
         // With the mark, recovery does not take damage of these batches for a torn write.
         if state.synced_to() < self.last.mark.next_offset {
-            let old = state.synced.unwrap_or_default();
-            state.write_mark(None, self.last.mark, old.time, old.time_of_day)?;
+            // Without an earlier mark, it is unknown for how long the log was closed. That time
+            // must not count, or the records would be deleted too early.
+            let old = state.synced.map(|old| (old.time, old.time_of_day));
+            let (time, time_of_day) = old.unwrap_or((0, now));
+            state.write_mark(None, self.last.mark, time, time_of_day)?;
         }
         Ok(())
     }

@@ -6,6 +6,7 @@
 
 use super::file::{self, FileName, Group, PartitionKey};
 use super::replay::{Replay, damaged};
+use crate::clock::Clock;
 use crate::disk::{Directory, File};
 use crate::error::unless;
 use crate::health::{Activity, Monitor};
@@ -42,6 +43,7 @@ pub(crate) struct Store {
     /// The directory of the broker.
     directory: Arc<dyn Directory>,
     shared: Weak<Shared>,
+    clock: Clock,
     pub(super) file_len_max: u32,
     /// Held while files are retired.
     retiring: Mutex<()>,
@@ -131,13 +133,16 @@ impl Store {
             this: this.clone(),
             directory,
             shared: Arc::downgrade(shared),
+            clock: shared.schedule.clock.clone(),
             file_len_max: share / PAGE_LEN * PAGE_LEN,
             retiring: Mutex::default(),
             active: Mutex::default(),
             state: Mutex::new(state),
         });
+        let now = store.clock.timestamp();
         for (key, replay) in replays {
-            let replayed = find(&key).and_then(|found| found.map_or(Ok(()), |it| replay.run(&it)));
+            let replayed =
+                find(&key).and_then(|found| found.map_or(Ok(()), |it| replay.run(&it, now)));
             match replayed.map_err(|error| error.at(&key.id)) {
                 Ok(()) => store.release(&key),
                 // The error for damage says that all other records are back.
@@ -170,7 +175,7 @@ impl Store {
                 }
             })?;
         }
-        replay.run(directory)?;
+        replay.run(directory, self.clock.timestamp())?;
         self.release(key);
         Ok(())
     }
