@@ -47,8 +47,8 @@ impl Broker {
         let find = |key: &PartitionKey| match find_partition(&**directory, key) {
             // A deletion on a full disk leaves no note, so it may still be unfinished.
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                deletion::finish(&**directory, &key.id.topic)?;
-                find_partition(&**directory, key)
+                let is_deleted = deletion::finish(&**directory, &key.id.topic)?;
+                if is_deleted { Ok(None) } else { Err(error) }
             }
             found => found,
         };

@@ -12,6 +12,7 @@
 use super::{FILE, create_partitions, unnamed};
 use crate::disk::Directory;
 use crate::error::unless;
+use crate::log::journal::FileName;
 use crate::{ErrorKind, Result};
 
 /// The file `topic` of a deleted topic.
@@ -37,13 +38,17 @@ pub(super) fn begin(parent: &dyn Directory, name: &str, directory: &dyn Director
 }
 
 /// Removes what is left of a deleted topic of this name. A topic that exists is not touched.
-pub(crate) fn finish(parent: &dyn Directory, name: &str) -> Result<()> {
+///
+/// Returns whether the directory of a deleted topic was found.
+pub(crate) fn finish(parent: &dyn Directory, name: &str) -> Result<bool> {
+    let mut is_deleted = false;
     let note = format!("{NOTE_PREFIX}{name}");
     let has_note = unless(ErrorKind::NotFound, parent.open_read_only(&note))?.is_some();
     if let Some(directory) = unless(ErrorKind::NotFound, parent.open_directory(name))? {
         let names = contents(&*directory)?;
         let has = |file: &str| names.iter().any(|name| name == file);
-        if has(DELETED_FILE) && !has(FILE) || has_note && names.is_empty() {
+        is_deleted = has(DELETED_FILE) && !has(FILE) || has_note && names.is_empty();
+        if is_deleted {
             // A power cut must not bring the topic back with a part of its files.
             directory.sync()?;
             if let Err(error) = empty(&*directory, &names) {
@@ -53,14 +58,19 @@ pub(crate) fn finish(parent: &dyn Directory, name: &str) -> Result<()> {
                 return Err(error);
             }
             // A mount point stays. It is empty, and a new topic can use it.
-            let _ = parent.remove_directory(name);
+            let stays = parent.remove_directory(name).is_err();
+            if stays && !FileName::list(parent)?.is_empty() {
+                // The note stays as well. Without it, a replay of the journal would take the empty
+                // directory for a disk that is not mounted, and keep the entries for ever.
+                return Ok(true);
+            }
         }
     }
     if has_note {
         parent.sync()?;
         parent.remove(&note)?;
     }
-    Ok(())
+    Ok(is_deleted)
 }
 
 fn empty(directory: &dyn Directory, names: &[String]) -> Result<()> {

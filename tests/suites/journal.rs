@@ -477,6 +477,26 @@ fn a_topic_whose_deletion_was_interrupted_does_not_keep_the_journal() -> Result<
     Ok(())
 }
 
+/// One of the removals that fail is that of the topic's directory, as with a mount point.
+#[test]
+fn a_deleted_topic_whose_directory_stays_does_not_keep_the_journal() -> Result<()> {
+    let bench = Bench::new(2)?;
+    flush_all(&bench.broker, &bench.topic, SECRET)?;
+    for count in 0..12 {
+        let disk = bench.disk.after_kill();
+        disk.root().create("~gone-t")?;
+        let topic = disk.root().open_directory("t")?;
+        topic.rename("topic", "topic-deleted")?;
+        disk.inject(Fault::new(Operation::Remove).after(count));
+        drop(options(&bench.clock).open_in(disk.root())?);
+        disk.clear_faults();
+        let disk = disk.after_kill();
+        drop(options(&bench.clock).open_in(disk.root())?);
+        assert_eq!(files_with_secret(&disk), [""; 0], "removal {count}");
+    }
+    Ok(())
+}
+
 #[cfg(feature = "cluster")]
 #[test]
 fn a_broker_that_founds_a_cluster_after_a_power_cut_keeps_its_records() -> Result<()> {
