@@ -855,9 +855,13 @@ impl Broker {
             let _reservation = self.reserve(name, topics);
             // An earlier deletion may have failed before it was durable.
             let finished = deletion::finish(&*self.inner.directory, name);
-            return finished
-                .and(self.inner.directory.sync())
-                .and(Err(no_topic(name)));
+            let synced = self.inner.directory.sync();
+            let was_deleted = finished?;
+            synced?;
+            if was_deleted {
+                self.erase_from_journal(name);
+            }
+            return Err(no_topic(name));
         };
         let reservation = self.reserve(name, topics);
         // Members of groups lose the partitions first, so that they get no errors from them.

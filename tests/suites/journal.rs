@@ -497,6 +497,21 @@ fn a_deleted_topic_whose_directory_stays_does_not_keep_the_journal() -> Result<(
     Ok(())
 }
 
+#[test]
+fn a_deletion_that_is_repeated_after_a_failure_erases_the_journal() -> Result<()> {
+    let bench = Bench::new(2)?;
+    flush_all(&bench.broker, &bench.topic, SECRET)?;
+    // The first sync is for the note, and the second one for the deletion itself.
+    let fault = Fault::new(Operation::SyncDirectory).after(1);
+    bench.disk.inject(fault);
+    let delete = || bench.broker.delete_topic("t").unwrap_err().kind();
+    assert_eq!(delete(), ErrorKind::Io);
+    assert!(has_journal(&*bench.disk.root()));
+    assert_eq!(delete(), ErrorKind::NotFound);
+    assert_eq!(files_with_secret(&bench.disk), [""; 0]);
+    Ok(())
+}
+
 #[cfg(feature = "cluster")]
 #[test]
 fn a_broker_that_founds_a_cluster_after_a_power_cut_keeps_its_records() -> Result<()> {
