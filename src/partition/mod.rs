@@ -816,6 +816,7 @@ impl Partition {
     /// - `Locked`: another process or another handle has one of them open for writing.
     /// - `NotFound`: there is no directory `from`.
     /// - `ReadOnly`: a power cut has left its last records in the journal of its broker.
+    /// - `Corrupt`: that journal is damaged. The message says what to do.
     /// - `Io`, `NoSpace`: the copy is not complete, and cannot be opened.
     pub fn repair(from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<Vec<Range<u64>>> {
         Self::repair_with_progress(from, to, |_| {})
@@ -833,7 +834,10 @@ impl Partition {
         mut progress: impl FnMut(u64),
     ) -> Result<Vec<Range<u64>>> {
         let source: Arc<dyn Directory> = Arc::new(RealDirectory::open(&from)?);
-        options::ensure_journal_is_replayed(from.as_ref(), &source)?;
+        if let Some(damage) = options::ensure_journal_is_replayed(from.as_ref(), &source)? {
+            // The copy could lack records that are not among the lost offsets.
+            return Err(damage);
+        }
         repair::repair(source, Arc::new(RealDirectory::create(to)?), &mut progress)
     }
 

@@ -1,8 +1,8 @@
 //! How a partition is opened.
 
-use crate::Result;
 use crate::clock::Clock;
 use crate::disk::{Directory, Lock, RealDirectory, WriteMode};
+use crate::health::Activity;
 use crate::log::journal::{FileName, JournalView, PartitionKey};
 use crate::log::{Shared, SharedOptions};
 use crate::partition::Partition;
@@ -10,6 +10,7 @@ use crate::partition::Partition;
 use crate::record::TopicPartition;
 use crate::schedule::{self, Maintenance};
 use crate::settings::TopicOptions;
+use crate::{Error, Result};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -193,8 +194,14 @@ impl PartitionOptions {
     /// As for [`Partition::open_read_only`].
     pub fn open_read_only(self, path: impl AsRef<Path>) -> Result<Partition> {
         let directory: Arc<dyn Directory> = Arc::new(RealDirectory::open(&path)?);
-        ensure_journal_is_replayed(path.as_ref(), &directory)?;
-        self.open_with(directory, None)
+        let damage = ensure_journal_is_replayed(path.as_ref(), &directory)?;
+        let partition = self.open_with(directory, None)?;
+        // The records in the partition's own files can still be read.
+        if let Some(damage) = damage {
+            partition.monitor().failed_once(Activity::Open, &damage);
+            partition.monitor().send_events();
+        }
+        Ok(partition)
     }
 
     /// Like [`PartitionOptions::open_read_only`], on a simulated disk.
@@ -217,19 +224,23 @@ impl PartitionOptions {
 }
 
 /// Fails if `path` is a partition of a broker, and lacks records that only the journal has.
+///
+/// Returns the damage of the journal, if there is any. It may hide further records.
 pub(super) fn ensure_journal_is_replayed(
     path: &Path,
     directory: &Arc<dyn Directory>,
-) -> Result<()> {
+) -> Result<Option<Error>> {
     // The topic may be a link, so the broker is first looked for above the path as it was given.
     let paths = [std::path::absolute(path), path.canonicalize()];
     for (broker, key) in paths.iter().flatten().filter_map(|path| find_broker(path)) {
         let names = broker.names().unwrap_or_default();
         if names.iter().any(|name| FileName::parse(name).is_some()) {
-            return JournalView::read(Arc::new(broker))?.ensure_replayed(&key, directory);
+            let view = JournalView::read(Arc::new(broker))?;
+            view.ensure_replayed(&key, directory)?;
+            return Ok(view.damage);
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 /// The directory of the broker, if `path` is a partition of a topic.

@@ -573,6 +573,33 @@ fn readers_and_backups_do_not_silently_miss_records() -> Result<()> {
 }
 
 #[test]
+fn readers_and_repairs_report_a_damaged_journal() -> Result<()> {
+    let bench = Bench::new(3)?;
+    flush_all(&bench.broker, &bench.topic, "a")?;
+    // Only the first group has an entry of partition 0.
+    drop(bench.topic.partition(1)?.append([Record::new("b")]));
+    let last = bench.topic.partition(2)?;
+    last.append([Record::new("b")]).wait()?;
+    let (disk, directory) = (with_journal_alone(&bench.disk, 3)?, TempDir::new());
+    let name = journal_files(&*disk.root()).remove(0);
+    disk.flip_bit(format!("/{name}"), 50, 0)?;
+    let (data, partition) = (directory.join("data"), directory.join("data/t/0"));
+    std::fs::create_dir_all(&partition)?;
+    for (path, _) in disk.files() {
+        std::fs::write(data.join(&path[1..]), read_file(&disk, &path)?)?;
+    }
+    let health = Partition::open_read_only(&partition)?.health();
+    for error in [
+        health.last_error.unwrap().error,
+        Partition::repair(&partition, directory.join("repaired")).unwrap_err(),
+    ] {
+        assert_eq!(error.kind(), ErrorKind::Corrupt);
+        assert!(error.to_string().contains(&name), "{error}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_backup_has_what_is_only_in_the_journal() -> Result<()> {
     let (bench, target) = (Bench::new(3)?, SimDisk::new(2));
     for count in 1..3 {
