@@ -431,6 +431,22 @@ fn a_full_disk_after_a_power_cut_only_delays_the_replay() -> Result<()> {
 }
 
 #[test]
+fn the_broker_is_healthy_again_when_a_journal_that_had_to_stay_is_erased() -> Result<()> {
+    let bench = Bench::new(2)?;
+    flush_all(&bench.broker, &bench.topic, "a")?;
+    let disk = with_journal_alone(&bench.disk, 2)?;
+    disk.set_budget(disk.used_bytes());
+    let broker = options(&bench.clock).open_in(disk.root())?;
+    assert!(!broker.health().is_ok());
+    disk.set_budget(u64::MAX);
+    broker.delete_topic("t")?;
+    bench.clock.advance(Duration::from_secs(11));
+    broker.maintain();
+    assert!(broker.health().is_ok(), "{:?}", broker.health());
+    Ok(())
+}
+
+#[test]
 fn a_replay_does_not_make_records_older() -> Result<()> {
     let clock = Clock::manual(Timestamp::from_millis(1_700_000_000_000));
     let disk = SimDisk::new(1);

@@ -484,6 +484,10 @@ impl Work for Store {
         let now = shared.schedule.clock.now();
         let names = self.names_where(|facts| facts.due <= now);
         if names.is_empty() {
+            // An erasure may have removed the file whose removal had failed here.
+            if self.state.lock().files.is_empty() {
+                shared.health().succeeded(Activity::Deletion);
+            }
             return;
         }
         let log_count_max = match shared.schedule.maintenance {
