@@ -651,11 +651,11 @@ fn a_flipped_bit_in_the_journal_is_found_or_harmless() -> Result<()> {
         topic.open_directory(number)?.open("new-1")?.truncate(0)?;
     }
     let without_marks = with_journal_alone(&bench.disk, 2)?;
-    let (random, mut found, mut harmless) = (&mut Rng::with_seed(1), 0, 0);
+    let (mut found, mut harmless) = (0, 0);
     for (sound, has_marks) in [(with_marks, true), (without_marks, false)] {
-        for at in (0..bytes.len()).step_by(size(13, 1, 1) as usize) {
-            let disk = sound.after_kill();
-            disk.flip_bit(&path, at as u64, random.u8(..8))?;
+        for bit in (0..bytes.len() * 8).step_by(size(103, 7, 1) as usize) {
+            let (disk, at) = (sound.after_kill(), bit / 8);
+            disk.flip_bit(&path, at as u64, (bit % 8) as u8)?;
             match counts_after_restart(&disk) {
                 Ok(counts) if counts == [3, 3] => harmless += 1,
                 // Without a mark, the last group looks like a torn write.
