@@ -228,7 +228,7 @@ impl Consumer {
             // This broker may know less of the log than the group has read on another one.
             end = match assigned.position {
                 position if position >= offset.offset => position,
-                _ => log.log_end_offset(),
+                _ => log.confirmed_end()?,
             };
         }
         if offset.offset > end {

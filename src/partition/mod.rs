@@ -1365,6 +1365,17 @@ impl Partition {
         }
     }
 
+    /// Like [`Partition::log_end_offset`], but never falls back on the last known end.
+    ///
+    /// # Errors
+    /// `Unavailable` if the leader does not respond.
+    pub(crate) fn confirmed_end(&self) -> Result<u64> {
+        match &self.0 {
+            Target::Local(_) | Target::Follower(_) => Ok(self.log_end_offset()),
+            Target::Routed(routed) => routed.confirmed_end(),
+        }
+    }
+
     /// Where an open transaction stops readers of committed records, as far as this process knows.
     pub(crate) fn held_back_from(&self) -> Option<u64> {
         match &self.0 {

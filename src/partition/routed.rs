@@ -285,6 +285,18 @@ impl Routed {
         self.known()
     }
 
+    /// Like [`Routed::refresh`], but fails without a response. Returns the end.
+    pub(super) fn confirmed_end(&self) -> Result<u64> {
+        let id = &self.id;
+        let offsets = self.finish_refresh(self.begin_refresh(OffsetQuery::Ends));
+        offsets.map(|it| it.log_end).ok_or_else(|| {
+            error!(
+                Unavailable,
+                "the leader of {id} does not respond, so the end of the log is not known"
+            )
+        })
+    }
+
     /// `false` if the caller's thread also runs the route, so that no response could arrive.
     pub(super) fn may_block(&self) -> bool {
         !self.route.timeout().is_zero()

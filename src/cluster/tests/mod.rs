@@ -4,6 +4,7 @@
 #[path = "../../../tests/support/history.rs"]
 mod history;
 mod renewal;
+mod routed;
 mod simulation;
 mod storage;
 mod wire;

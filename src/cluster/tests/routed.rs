@@ -1,0 +1,100 @@
+//! Calls that block for the leader, on a broker without a replica. The simulation cannot block.
+
+use crate::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets, SharedOptions};
+use crate::partition::{AtEnd, Condition, Partition, Route};
+use crate::receipt::Receipt;
+use crate::record::SealedBatch;
+use crate::replication::Done;
+use crate::topic::PartitionSource;
+use crate::{Broker, Consumer, ErrorKind, Result, Topic, TopicOptions};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Stands for the leader. It has the end of the log, or `None` while it does not respond. Its queue
+/// is always full.
+#[derive(Clone)]
+struct Leader(Arc<Mutex<Option<u64>>>);
+
+impl Leader {
+    fn set_end(&self, end: Option<u64>) {
+        *self.0.lock() = end;
+    }
+}
+
+impl PartitionSource for Leader {
+    fn open(&self, topic: &Topic, partition: u32) -> Result<Partition> {
+        topic.routed_partition(partition, |_| Arc::new(self.clone()))
+    }
+}
+
+impl Route for Leader {
+    fn append(&self, _: SealedBatch, _: Condition, done: Arc<dyn Done>) -> Result<()> {
+        done.done(Ok(0..1));
+        Ok(())
+    }
+
+    fn wait_for_room(&self, _: Duration) -> Result<()> {
+        Err(error!(BufferFull, "the queue is full"))
+    }
+
+    fn delete_records(&self, _: u64) -> Receipt<()> {
+        Receipt::done(Ok(()))
+    }
+
+    fn replica(&self) -> Result<Option<Arc<Log>>> {
+        Ok(None)
+    }
+
+    fn fetch(&self, _: u64, _: FetchLimits, _: AtEnd) -> Receipt<Fetched> {
+        unreachable!("no test reads records")
+    }
+
+    fn offsets(&self, _: OffsetQuery) -> Receipt<Offsets> {
+        let end = *self.0.lock();
+        let offsets = end.map(|end| Offsets {
+            log_end: end,
+            stable_end: end,
+            ..Offsets::default()
+        });
+        Receipt::done(offsets.ok_or_else(|| error!(Unavailable, "there is no leader")))
+    }
+
+    fn is_responsive(&self) -> bool {
+        true
+    }
+
+    fn timeout(&self) -> Duration {
+        Duration::from_secs(1)
+    }
+}
+
+/// A consumer that has last heard of its partition when that was empty.
+fn consumer() -> Result<(Broker, Consumer, Leader)> {
+    let mut options = Broker::options();
+    options.shared = SharedOptions {
+        cleanup: crate::log::Cleanup::External,
+        ..SharedOptions::default()
+    };
+    let broker = options.open_in_memory()?;
+    let leader = Leader(Arc::new(Mutex::new(Some(0))));
+    let orders = broker.create_topic("orders", TopicOptions::new())?;
+    orders.set_source(Arc::new(leader.clone()));
+    let billing = broker.consumer().group("billing");
+    let consumer = billing.assign([("orders", 0)]).build()?;
+    Ok((broker, consumer, leader))
+}
+
+#[test]
+fn only_the_leader_can_call_a_commit_out_of_range() -> Result<()> {
+    let (_broker, consumer, leader) = consumer()?;
+    let refusal = || {
+        let commit = consumer.commit_offsets([(("orders", 0), 5)]);
+        commit.wait().unwrap_err().kind()
+    };
+    leader.set_end(None);
+    assert_eq!(refusal(), ErrorKind::Unavailable);
+    leader.set_end(Some(4));
+    assert_eq!(refusal(), ErrorKind::OutOfRange);
+    Ok(())
+}
