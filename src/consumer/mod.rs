@@ -565,7 +565,7 @@ impl Consumer {
     /// The number of offsets between each position and the end of its partition.
     ///
     /// Where records were removed, fewer are left than this. A partition that could not be opened
-    /// is left out.
+    /// is left out. In a cluster, so are those without a replica if a leader does not respond.
     /// A member of a group has no partitions before its first poll. For the lag of the whole group,
     /// see [`Broker::describe_group`](crate::Broker::describe_group).
     ///
@@ -573,10 +573,12 @@ impl Consumer {
     /// assert_eq!(consumer.lag(), [(("orders", 0).into(), 3)]);
     #[doc = example!(end)]
     pub fn lag(&self) -> Vec<(TopicPartition, u64)> {
-        // Without a response, the last known ends count.
-        let _ = Partition::ask_leaders(self.partitions.iter().flat_map(|assigned| &assigned.log));
+        // Without a response, only a replica knows an end.
+        let logs = self.partitions.iter().flat_map(|assigned| &assigned.log);
+        let is_known = Partition::ask_leaders(logs).is_ok();
         let lag = |assigned: &Assigned| {
-            let end = assigned.log.as_ref()?.known_offsets().end;
+            let log = assigned.log.as_ref()?;
+            let end = (is_known || log.has_files()).then(|| log.known_offsets().end)?;
             Some((
                 assigned.partition.clone(),
                 end.saturating_sub(assigned.position),

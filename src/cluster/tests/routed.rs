@@ -98,3 +98,13 @@ fn only_the_leader_can_call_a_commit_out_of_range() -> Result<()> {
     assert_eq!(refusal(), ErrorKind::OutOfRange);
     Ok(())
 }
+
+#[test]
+fn a_consumer_that_does_not_know_the_end_reports_no_lag() -> Result<()> {
+    let (_broker, consumer, leader) = consumer()?;
+    leader.set_end(None);
+    assert!(consumer.lag().is_empty());
+    leader.set_end(Some(7));
+    assert_eq!(consumer.lag(), [(("orders", 0).into(), 7)]);
+    Ok(())
+}
