@@ -520,7 +520,8 @@ impl Consumer {
         let index = self.find(&partition.into())?;
         let assigned = &mut self.partitions[index];
         let start = start.into();
-        if matches!(start, StartAt::Earliest | StartAt::Latest) {
+        // A time after the last record stands for the end.
+        if !matches!(start, StartAt::Offset(_)) {
             Partition::ask_leaders(&assigned.log)?;
         }
         assigned.seek(start)?;

@@ -6,7 +6,7 @@ use crate::receipt::Receipt;
 use crate::record::SealedBatch;
 use crate::replication::Done;
 use crate::topic::PartitionSource;
-use crate::{Broker, Consumer, ErrorKind, Result, Topic, TopicOptions};
+use crate::{Broker, Consumer, ErrorKind, Result, StartAt, Timestamp, Topic, TopicOptions};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -106,5 +106,14 @@ fn a_consumer_that_does_not_know_the_end_reports_no_lag() -> Result<()> {
     assert!(consumer.lag().is_empty());
     leader.set_end(Some(7));
     assert_eq!(consumer.lag(), [(("orders", 0).into(), 7)]);
+    Ok(())
+}
+
+#[test]
+fn a_seek_to_a_time_after_the_last_record_finds_the_present_end() -> Result<()> {
+    let (_broker, mut consumer, leader) = consumer()?;
+    leader.set_end(Some(7));
+    consumer.seek(("orders", 0), StartAt::Time(Timestamp::from_millis(10)))?;
+    assert_eq!(consumer.position(("orders", 0))?, 7);
     Ok(())
 }
