@@ -9,7 +9,7 @@ use crate::coordinator::{Commit, CommittedOffset, Origin, ProducerEpoch, Transac
 use crate::error::Reason;
 use crate::group::LogRecords;
 use crate::log::producers::sequence_after;
-use crate::partition::{Condition, Partition};
+use crate::partition::{Condition, Partition, ROOM_TIMEOUT};
 use crate::producer::Partitioner;
 use crate::receipt::{Durability, Receipt};
 use crate::record::{AsRecord, Batch, BatchProducer, Compression, Outcome, Record, TopicPartition};
@@ -554,6 +554,7 @@ impl TransactionalProducer {
             let condition = Condition::InTransaction(number??);
             let sequence = self.sequences.entry(key).or_default();
             for mut batch in batches {
+                log.wait_for_leader(ROOM_TIMEOUT)?;
                 let sender = BatchProducer {
                     id: self.producer.id,
                     epoch: self.producer.epoch,

@@ -24,7 +24,7 @@ use crate::topic::Topic;
 
 use std::future::poll_fn;
 use std::task::Poll;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The client wants no response.
 const ACKS_NONE: i16 = 0;
@@ -35,6 +35,9 @@ const ACKS_ALL: i16 = -1;
 
 /// The longest wait for the memory in which a batch is decompressed.
 const DECOMPRESSION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// All partitions of a request together wait this long while the queues of a cluster are full.
+const ROOM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An append that has begun.
 struct Append {
@@ -47,10 +50,11 @@ struct Append {
 }
 
 pub(crate) async fn produce(call: Call, request: ProduceRequest) -> Reply<ProduceResponse> {
+    let deadline = Instant::now() + ROOM_TIMEOUT;
     let mut topics = Vec::new();
     for data in &request.topic_data {
         let topic = call.topic(&data.name, Operation::Write);
-        let begin = |data| begin_append(&call, &request, topic.clone()?, data);
+        let begin = |data| begin_append(&call, &request, topic.clone()?, data, deadline);
         topics.push(Vec::from_iter(data.partition_data.iter().map(begin)));
     }
     // Polling a receipt asks for its sync. All are polled before one is awaited, so that they can
@@ -104,6 +108,7 @@ fn begin_append(
     request: &ProduceRequest,
     topic: Topic,
     data: &PartitionProduceData,
+    deadline: Instant,
 ) -> Answer<Append> {
     let options = topic.options();
     let mut durability = match request.acks {
@@ -113,6 +118,7 @@ fn begin_append(
     };
     topic.ensure_not_internal()?;
     let (partition, _) = call.cluster().open(&topic, data.index, -1)?;
+    partition.wait_for_leader(deadline.saturating_duration_since(Instant::now()))?;
     let batch = seal(
         call,
         &partition,

@@ -11,9 +11,9 @@ mod routed;
 pub(crate) use crate::record::Condition;
 pub use options::PartitionOptions;
 pub use reader::Reader;
-pub(crate) use routed::Route;
 #[cfg(feature = "cluster")]
 pub(crate) use routed::{AtEnd, REFRESH_TIMEOUT, REPLICA_LEVEL};
+pub(crate) use routed::{ROOM_TIMEOUT, Route};
 
 use crate::disk::{Directory, RealDirectory};
 use crate::error::unless;
@@ -858,6 +858,9 @@ impl Partition {
     }
 
     /// Appends a batch that is complete. Only the receipt reports an error: no flush repeats it.
+    ///
+    /// This never waits for a leader, because a marker may come from the task that has to make the
+    /// room. A caller with records calls [`Partition::wait_for_leader`] first.
     pub(crate) fn append_sealed(
         &self,
         mut batch: SealedBatch,

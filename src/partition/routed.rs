@@ -25,7 +25,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 /// An append waits this long while too many records are queued for the leader.
-const ROOM_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const ROOM_TIMEOUT: Duration = Duration::from_secs(60);
 /// A call that can do with the last known offsets waits this long for the leader. That is enough
 /// for an election.
 pub(crate) const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -174,17 +174,14 @@ impl Routed {
         self.route.append(batch, condition, sent)
     }
 
-    /// Only the receipt reports an error of this append.
+    /// This does not wait for room. Only the receipt reports an error of this append.
     pub(super) fn append_sealed(
         self: &Arc<Self>,
         batch: SealedBatch,
         condition: Condition,
     ) -> Result<Receipt> {
         let waiting = Waiting::new(self.id.partition, FirstError::default());
-        // A marker is small, and may come from the task that has to make the room.
-        if !batch.batch().is_control() {
-            self.wait_for_room(ROOM_TIMEOUT)?;
-        }
+        self.shared.check_writable()?;
         self.send_sealed(batch, condition, waiting.clone())?;
         Ok(Receipt::pending(waiting, 0))
     }

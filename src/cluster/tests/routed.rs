@@ -6,7 +6,9 @@ use crate::receipt::Receipt;
 use crate::record::SealedBatch;
 use crate::replication::Done;
 use crate::topic::PartitionSource;
-use crate::{Broker, Consumer, ErrorKind, Result, StartAt, Timestamp, Topic, TopicOptions};
+use crate::{
+    Broker, Consumer, Durability, ErrorKind, Result, StartAt, Timestamp, Topic, TopicOptions,
+};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,4 +118,15 @@ fn a_seek_to_a_time_after_the_last_record_finds_the_present_end() -> Result<()> 
     consumer.seek(("orders", 0), StartAt::Time(Timestamp::from_millis(10)))?;
     assert_eq!(consumer.position(("orders", 0))?, 7);
     Ok(())
+}
+
+#[test]
+fn the_sender_of_a_sealed_batch_decides_how_long_it_waits_for_room() -> Result<()> {
+    let (broker, _, _) = consumer()?;
+    let log = broker.topic("orders")?.partition(0)?;
+    let full = log.wait_for_leader(Duration::ZERO).unwrap_err();
+    assert_eq!(full.kind(), ErrorKind::BufferFull);
+    let sealed = crate::log::producer_state::tests::plain(&[("key", "value")]);
+    let sent = log.append_sealed(sealed, Durability::Durable, Condition::None);
+    sent.wait().map(drop)
 }
