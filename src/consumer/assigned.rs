@@ -2,6 +2,7 @@
 //! new.
 
 use super::options::{ConsumerOptions, Reset, StartAt};
+use super::read_ahead::fetch_bytes_max;
 use super::unfinished::Unfinished;
 use crate::coordinator::Ownership;
 use crate::error::unless;
@@ -136,11 +137,13 @@ impl Assigned {
         !self.is_idle && !self.is_paused
     }
 
-    /// Opens the partition, unless that was done, and finds out where to begin.
+    /// Opens the partition, unless that was done, and finds out where to begin. The consumer has
+    /// `partition_count` partitions in all.
     pub(super) fn open(
         &mut self,
         options: &ConsumerOptions,
         group: Option<&Arc<Group>>,
+        partition_count: usize,
     ) -> Result<()> {
         if self.log.is_some() {
             return Ok(());
@@ -174,7 +177,8 @@ impl Assigned {
             return Ok(());
         };
         let level = options.read_level.unwrap_or(topic.options().read_level);
-        let reader = log.read(self.position).level(level);
+        let mut reader = log.read(self.position).level(level);
+        reader.limit_fetches(fetch_bytes_max(options.poll_bytes_max, partition_count));
         self.reader = Some(reader.isolation(self.isolation));
         self.topic_id = topic.id();
         self.log = Some(log);

@@ -289,7 +289,7 @@ impl Consumer {
                 }
                 Admission::Denied => continue,
             }
-            let opened = assigned.open(&self.options, self.group.as_ref());
+            let opened = assigned.open(&self.options, self.group.as_ref(), count);
             if assigned.committed.is_none() && self.options.commits_start() {
                 // It could not be opened before, or it was reset.
                 self.commit_start();
@@ -423,7 +423,8 @@ impl Consumer {
     /// Begins to read the partitions that are new. `owned` is in order, and includes all that the
     /// consumer reads already.
     fn take_over(&mut self, owned: Vec<(TopicPartition, Ownership)>) -> Result<()> {
-        if owned.len() == self.partitions.len() {
+        let count = owned.len();
+        if count == self.partitions.len() {
             return Ok(());
         }
         let mut kept = std::mem::take(&mut self.partitions).into_iter().peekable();
@@ -435,7 +436,7 @@ impl Consumer {
                     let mut new = Assigned::new(partition, Some(owner), &self.sleeper);
                     // If it cannot be opened now, the poll that reads it tries again. But by then,
                     // the log may have a later end.
-                    let error = new.open(&self.options, self.group.as_ref()).err();
+                    let error = new.open(&self.options, self.group.as_ref(), count).err();
                     if error.is_some()
                         && self.options.start_at != StartAt::Earliest
                         && !new.is_deleted()

@@ -649,15 +649,16 @@ impl ConsumerOptions {
             alarm: Duration::ZERO,
             budget: Default::default(),
         };
+        let count = consumer.options.assigned.len();
         for partition in std::mem::take(&mut consumer.options.assigned) {
             let mut assigned = Assigned::new(partition, None, &consumer.sleeper);
-            assigned.open(&consumer.options, consumer.group.as_ref())?;
+            assigned.open(&consumer.options, consumer.group.as_ref(), count)?;
             consumer.partitions.push(assigned);
         }
         for assigned in &mut consumer.partitions {
             // A consumer that begins at the end has to get all records that are sent from now on.
             assigned.wait_for_lookup();
-            assigned.open(&consumer.options, consumer.group.as_ref())?;
+            assigned.open(&consumer.options, consumer.group.as_ref(), count)?;
         }
         let options = &consumer.options;
         if let Some((group, subscription)) =

@@ -10,6 +10,14 @@ use super::assigned::Assigned;
 /// However small the polls are, a consumer may read this far ahead.
 const LEN_MAX_LEAST: usize = 1 << 20;
 
+/// The bytes that each of `partition_count` partitions may fetch from its leader at a time.
+///
+/// All of them fetch at once. They cannot take turns, because a fetch that waits for records or for
+/// a leader would keep the others waiting.
+pub(super) fn fetch_bytes_max(poll_bytes_max: usize, partition_count: usize) -> usize {
+    poll_bytes_max.max(LEN_MAX_LEAST) / partition_count.max(1)
+}
+
 /// Decides during one poll which partitions may read from their files.
 pub(super) struct ReadAhead {
     len_max: usize,

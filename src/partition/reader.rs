@@ -61,6 +61,7 @@ impl Reader {
             isolation: Isolation::default(),
             local: None,
             fetch: None,
+            fetch_bytes: FETCH_BYTES,
             replaced_to: 0,
             has_failed: false,
         })))
@@ -227,6 +228,13 @@ impl Reader {
         }
     }
 
+    /// Lowers the bytes that are fetched from a leader at a time. A fetch still brings one batch.
+    pub(crate) fn limit_fetches(&mut self, bytes_max: usize) {
+        if let Source::Routed(reader) = &mut self.0 {
+            reader.fetch_bytes = bytes_max.min(FETCH_BYTES);
+        }
+    }
+
     /// The count of truncations when the position was last known to be valid.
     pub(crate) fn truncations(&self) -> u64 {
         match &self.0 {
@@ -307,6 +315,8 @@ struct RoutedReader {
     local: Option<LogReader>,
     /// The fetch for `position`, while it is in flight or its batches were not taken.
     fetch: Option<Receipt<Fetched>>,
+    /// The most bytes of a fetch, unless a single batch is larger.
+    fetch_bytes: usize,
     /// See [`Reader::replaced_to`]. Each replica compacts at its own pace, so this is the highest
     /// offset of all that were read.
     replaced_to: u64,
@@ -396,7 +406,7 @@ impl RoutedReader {
         let fetch = self.fetch.take().unwrap_or_else(|| {
             let limits = FetchLimits {
                 isolation: self.isolation,
-                ..FetchLimits::about(FETCH_BYTES)
+                ..FetchLimits::about(self.fetch_bytes)
             };
             self.partition
                 .fetch_from_leader(self.position, limits, at_end)

@@ -261,3 +261,31 @@ fn a_broker_that_does_not_know_the_end_reports_no_lag() {
         assert_eq!(lags, [Some(1), None]);
     });
 }
+
+#[test]
+fn the_fetches_of_a_consumer_share_its_limit() {
+    const WIDE: u32 = 64;
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let (_, target) = world.add_broker().await;
+        // Its partition 0 belongs to shard 2.
+        let settings = TopicOptions::new().partitions(WIDE).to_text(4);
+        let name = "wide".into();
+        let create = Command::CreateTopic { name, settings };
+        world.node(target).context.submit(create).await.unwrap();
+        let log = world.partition(target, "wide");
+        for _ in 0..40 {
+            log.append([Record::new(&[7; 1000])]).await.unwrap();
+        }
+        let options = world.broker(target).consumer().poll_bytes_max(1 << 20);
+        let options = options.assign((0..WIDE).map(|partition| ("wide", partition)));
+        let mut consumer = options.build().unwrap();
+        let mut counts = Vec::new();
+        for _ in 0..20 {
+            sleep(100).await;
+            counts.push(consumer.poll(Duration::ZERO).unwrap().len());
+        }
+        assert_eq!(counts.iter().sum::<usize>(), 40);
+        assert!(counts.iter().all(|count| *count <= 16), "{counts:?}");
+    });
+}
