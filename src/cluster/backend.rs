@@ -185,7 +185,7 @@ struct ShardRoute {
 impl ShardRoute {
     fn submit(&self, command: Command, done: Arc<dyn Done>) -> Result<()> {
         let node = node(&self.node)?;
-        if node.context.metadata.name(self.topic_id).is_none() {
+        if node.context.metadata.is_deleted(self.topic_id) {
             bail!(NotFound, "the topic was deleted");
         }
         submit(&node, command, done)

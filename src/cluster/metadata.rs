@@ -22,6 +22,8 @@ use std::task::Poll;
 pub(crate) struct Metadata {
     /// The name and the count of partitions of each topic.
     topics: Mutex<BTreeMap<u128, (Arc<str>, u32)>>,
+    /// The topics that are being created. Programs may find them before they are in `topics`.
+    creating: Mutex<BTreeSet<u128>>,
     placement: Mutex<Placement>,
     /// The count of entries that this broker has applied.
     applied: Watermark,
@@ -53,6 +55,7 @@ impl Metadata {
             .iter()
             .map(|(id, row)| (*id, (row.name.clone(), row.partition_count)))
             .collect();
+        self.creating.lock().clear();
         let applied = state.applied.map_or(0, |entry| entry.index + 1);
         // At least 1, because the first entry stands for the topics that the founder had before.
         self.len.store(applied.max(1), Ordering::SeqCst);
@@ -65,11 +68,17 @@ impl Metadata {
         self.len.store(index + 1, Ordering::SeqCst);
     }
 
+    /// Notes that a topic is about to be created. Call [`Metadata::note_change`] first.
+    pub(crate) fn note_creation(&self, topic_id: u128) {
+        self.creating.lock().insert(topic_id);
+    }
+
     /// Notes that a topic was created or altered.
     pub(crate) fn set(&self, topic_id: u128, name: &Arc<str>, partition_count: u32) {
         self.topics
             .lock()
             .insert(topic_id, (name.clone(), partition_count));
+        self.creating.lock().remove(&topic_id);
     }
 
     /// Notes that a topic is about to be deleted.
@@ -102,6 +111,13 @@ impl Metadata {
             .lock()
             .get(&topic_id)
             .map(|(name, _)| name.clone())
+    }
+
+    /// Whether a topic that a program has found on this broker was deleted since.
+    pub(crate) fn is_deleted(&self, topic_id: u128) -> bool {
+        // In this order, because a topic leaves `creating` only when it is in `topics`.
+        let is_new = self.creating.lock().contains(&topic_id);
+        !is_new && self.name(topic_id).is_none()
     }
 
     /// How many partitions a topic has. `None`: as for [`Metadata::name`].

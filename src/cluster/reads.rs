@@ -135,8 +135,8 @@ impl Reads {
         let shard = shard_of(request.topic_id, request.partition);
         let (start, mut failure_count, mut has_marked) = (Types::now(), 0, false);
         let result = loop {
-            // The catalog notes a new topic only a moment after the topic can be opened.
-            if failure_count > 0 && self.context.metadata.name(request.topic_id).is_none() {
+            // After a restart, a topic is in the directory before the catalog has it again.
+            if failure_count > 0 && self.context.metadata.is_deleted(request.topic_id) {
                 break Err(error!(Closed, "the partition was closed or deleted"));
             }
             let waited = Types::now() - start;

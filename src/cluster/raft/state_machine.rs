@@ -416,6 +416,7 @@ impl StateMachine {
             Command::CreateTopic { name, settings } => {
                 let (id, options) = parse_settings(settings)?;
                 metadata.note_change(index);
+                metadata.note_creation(id);
                 broker.apply_creation(name, id, options)?;
                 metadata.set(id, name, options.partitions);
             }
@@ -554,6 +555,7 @@ impl StateMachine {
         }
         for (id, row) in &state.catalog.topics {
             let (_, options) = parse_settings(&row.settings)?;
+            self.metadata.note_creation(*id);
             broker.apply_creation(&row.name, *id, options)?;
             broker.apply_alteration(&row.name, options)?;
         }

@@ -4,7 +4,10 @@ use super::*;
 use crate::CommittedOffset;
 use crate::cluster::message::SnapshotChunk;
 use crate::cluster::raft::snapshot::IncomingSnapshot;
+use crate::cluster::state::SnapshotMeta;
+use crate::cluster::state::catalog::TopicState;
 use crate::cluster::types::Vote;
+use openraft::storage::RaftStateMachine;
 
 #[test]
 fn chunks_may_be_lost_repeated_and_damaged() {
@@ -111,5 +114,39 @@ fn a_replica_does_not_start_without_one_of_its_files() {
             let error = world.refusal(world.options(3), disk).await;
             assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
         }
+    });
+}
+
+/// Lets broker 2 install a snapshot that is ahead by `commands`. It stops before it has created the
+/// last topic, so that a test sees what another thread would see at that moment.
+async fn install_halfway(world: &World, commands: &[Command]) {
+    let mut machine = world.node(2).shards.catalog().machine.clone();
+    let mut state = machine.state();
+    for command in commands {
+        state.apply(command).unwrap();
+    }
+    let last = TopicState {
+        name: "last".into(),
+        settings: "no settings".to_owned(),
+        partition_count: 1,
+    };
+    state.catalog.insert_topic(u128::MAX, last);
+    let meta = SnapshotMeta {
+        last_log_id: state.applied,
+        last_membership: state.members.clone(),
+    };
+    machine.install_snapshot(&meta, state).await.unwrap_err();
+}
+
+#[test]
+fn a_topic_takes_records_as_soon_as_it_can_be_opened() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        sleep(300).await;
+        install_halfway(&world, &[create("news", 3)]).await;
+        let news = world.broker(2).topic("news").unwrap();
+        let sent = news.partition(0).unwrap().append([Record::new("42")]);
+        let at_once = sent.finish(Some(std::task::Waker::noop()));
+        assert!(at_once.unwrap().is_none());
     });
 }
