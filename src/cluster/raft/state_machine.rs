@@ -510,10 +510,11 @@ impl StateMachine {
                 .unsynced
                 .insert(*key, state.applied.map_or(0, |entry| entry.index));
         }
+        if self.shard == CATALOG {
+            prepare_groups(&mut inner.state, &state);
+        }
         inner.state = state;
         if self.shard == CATALOG {
-            // First, so that members know of a deleted topic before its files are gone.
-            share_coordinator(&mut inner.state, &broker);
             // From here on, a restart continues with the snapshot, and needs no topic of the old
             // state.
             self.journal.sync()?;
@@ -525,6 +526,8 @@ impl StateMachine {
             self.metadata
                 .note_change(inner.state.applied.map_or(0, |entry| entry.index));
             self.install_topics(&inner.state)?;
+            // Only now, so that no member reads an earlier topic with the name of one that it owns.
+            share_coordinator(&mut inner.state, &broker);
         } else {
             self.checkpoint_locked(&mut inner, &broker)?;
         }
@@ -689,6 +692,27 @@ fn unless_unreadable<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.is_permanent() || error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
+    }
+}
+
+/// Deletes and grows the topics of the `old` state as `snapshot` has them. Consumers read the old
+/// coordinator while the files change, and it has to know of these changes first.
+fn prepare_groups(old: &mut State, snapshot: &State) {
+    for (topic_id, row) in old.catalog.topics.clone() {
+        let command = match snapshot.catalog.topics.get(&topic_id) {
+            None => Command::DeleteTopic {
+                name: row.name,
+                topic_id,
+            },
+            Some(new) if new.partition_count > row.partition_count => Command::AlterTopic {
+                name: row.name,
+                seen: row.settings,
+                settings: new.settings.clone(),
+            },
+            Some(_) => continue,
+        };
+        // Only bad settings can fail here, and the installation reports those.
+        let _ = old.apply(&command);
     }
 }
 

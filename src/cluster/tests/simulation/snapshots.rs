@@ -150,3 +150,38 @@ fn a_topic_takes_records_as_soon_as_it_can_be_opened() {
         assert!(at_once.unwrap().is_none());
     });
 }
+
+#[test]
+fn the_groups_of_a_snapshot_appear_only_after_its_topics() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let broker = world.broker(2);
+        let options = broker.consumer().group("workers").subscribe(["orders"]);
+        let mut member = options.build().unwrap();
+        for _ in 0..20 {
+            sleep(20).await;
+            member.poll(Duration::ZERO).unwrap();
+        }
+        assert_eq!(member.assignment().len(), 2);
+        let entry = CommitEntry {
+            partition: ("orders", 0).into(),
+            ownership: None,
+            committed: Committed {
+                topic_id: 8,
+                revision: Default::default(),
+                offset: CommittedOffset::new(0),
+            },
+        };
+        let commit = coordinator::Command::Commit(Commit {
+            group: "billing".into(),
+            member: None,
+            kind: CommitKind::Explicit,
+            entries: vec![entry],
+        });
+        let commands = [delete("orders", ORDERS), create("orders", 8), commit.into()];
+        install_halfway(&world, &commands).await;
+        assert_eq!(broker.groups_here().names(), ["workers"]);
+        // The member knows why its partitions are gone, so it reports no error.
+        assert!(member.poll(Duration::ZERO).unwrap().is_empty());
+    });
+}
