@@ -18,6 +18,8 @@ use std::time::Duration;
 const SWEEP_START: Duration = Duration::from_secs(10);
 /// The time between two steps of the sweep.
 const SWEEP_PAUSE: Duration = Duration::from_secs(1);
+/// The time after which the sweep retries what it could not list or open.
+const SWEEP_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The most topics and partitions that one step opens.
 const SWEEP_STEP: usize = 100;
 
@@ -87,12 +89,17 @@ pub(super) struct Sweep {
     broker: Weak<Inner>,
     /// The topics that are left, each with its next partition. `None` before the first step.
     left: Mutex<Option<BTreeMap<String, u32>>>,
+    /// The topics that are visited again, each with the first partition that could not be opened.
+    failed: Mutex<BTreeMap<String, u32>>,
 }
 
 impl Sweep {
     pub(super) fn new(broker: Weak<Inner>) -> Arc<Self> {
-        let left = Mutex::default();
-        Arc::new(Self { broker, left })
+        Arc::new(Self {
+            broker,
+            left: Mutex::default(),
+            failed: Mutex::default(),
+        })
     }
 
     pub(super) fn start(self: &Arc<Self>, upkeep: &Schedule) {
@@ -154,8 +161,8 @@ impl Sweep {
     }
 
     /// Opens one partition if its topic removes records. From then on it maintains itself.
-    fn visit(&self, broker: &Broker, name: String, partition: u32) -> Result<()> {
-        let Some(topic) = unless(ErrorKind::NotFound, broker.find_topic(&name))? else {
+    fn visit(&self, broker: &Broker, name: &str, partition: u32) -> Result<()> {
+        let Some(topic) = unless(ErrorKind::NotFound, broker.find_topic(name))? else {
             return Ok(());
         };
         if !topic.options().removes_records() {
@@ -164,10 +171,23 @@ impl Sweep {
         if partition + 1 < topic.partition_count() {
             let mut left = self.left.lock();
             left.get_or_insert_default()
-                .entry(name)
+                .entry(name.to_owned())
                 .or_insert(partition + 1);
         }
         unless(ErrorKind::NotFound, topic.log(partition)).map(drop)
+    }
+
+    /// Ends a round of visits, and plans another one for those that have failed.
+    fn end_round(self: &Arc<Self>, broker: &Broker) {
+        let failed = std::mem::take(&mut *self.failed.lock());
+        if failed.is_empty() {
+            return broker.monitor().succeeded(Activity::Retention);
+        }
+        let mut left = self.left.lock();
+        for (name, first) in failed {
+            left.get_or_insert_default().entry(name).or_insert(first);
+        }
+        broker.upkeep().add(SWEEP_RETRY_DELAY, Arc::downgrade(self));
     }
 }
 
@@ -177,14 +197,29 @@ impl Work for Sweep {
             return;
         };
         for _ in 0..SWEEP_STEP {
-            let visited = match self.with_left(&broker, BTreeMap::pop_first) {
+            let (name, partition) = match self.with_left(&broker, BTreeMap::pop_first) {
                 _ if broker.check().is_err() => return,
-                Ok(None) => return,
-                Ok(Some((name, partition))) => self.visit(&broker, name, partition),
-                Err(error) => return broker.monitor().failed_once(Activity::Retention, &error),
+                Ok(None) => return self.end_round(&broker),
+                Ok(Some(next)) => next,
+                Err(error) => {
+                    broker.monitor().failed(Activity::Retention, &error);
+                    broker
+                        .upkeep()
+                        .add(SWEEP_RETRY_DELAY, Arc::downgrade(&self));
+                    return;
+                }
             };
-            if let Err(error) = visited {
-                broker.monitor().failed_once(Activity::Retention, &error);
+            match self.visit(&broker, &name, partition) {
+                Ok(()) => {}
+                Err(error) if error.is_permanent() => {
+                    broker.monitor().failed_once(Activity::Retention, &error);
+                }
+                Err(error) => {
+                    broker.monitor().failed(Activity::Retention, &error);
+                    let mut failed = self.failed.lock();
+                    let first = failed.entry(name).or_insert(partition);
+                    *first = partition.min(*first);
+                }
             }
         }
         broker.upkeep().add(SWEEP_PAUSE, Arc::downgrade(&self));

@@ -120,6 +120,24 @@ fn the_lag_holds_in_a_partition_that_is_not_used() -> Result<()> {
 }
 
 #[test]
+fn an_unused_partition_that_could_not_be_opened_is_tried_again() -> Result<()> {
+    for operation in [Operation::List, Operation::Open] {
+        let (customers, broker, log) = Customers::new(compacted().compaction_lag_max(5 * HOUR))?;
+        forget_alice(&log)?;
+        broker.close()?;
+        let broker = customers.open()?;
+        customers.disk.inject(Fault::new(operation).forever());
+        customers.pass(&broker, 2);
+        assert!(!broker.health().is_ok(), "{operation:?}");
+        customers.disk.clear_faults();
+        customers.pass(&broker, 7);
+        assert!(!customers.has_secret(), "{operation:?}");
+        assert!(broker.health().is_ok(), "{:?}", broker.health());
+    }
+    Ok(())
+}
+
+#[test]
 fn a_program_that_runs_for_a_moment_each_month_erases_and_deletes() -> Result<()> {
     let retained = TopicOptions::new().retention(Retention::Age(HOUR));
     // Each start counts as a quarter of the retention.
