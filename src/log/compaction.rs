@@ -217,6 +217,16 @@ fn step(log: &Log) -> Result<Option<Duration>> {
     Ok(Some(Duration::ZERO))
 }
 
+/// Gives up the unfinished pass of a log whose other maintenance has failed. The pass gets no
+/// further step as long as that lasts, and no other log could be compacted meanwhile.
+pub(super) fn give_up(log: &Log) {
+    if let Some(mut current) = log.shared.compaction.try_lock()
+        && current.take_if(|pass| pass.is_of(log)).is_some()
+    {
+        remove_unfinished_file(log);
+    }
+}
+
 /// Removes the file of an unfinished pass, which would otherwise take space until the next one.
 fn remove_unfinished_file(log: &Log) {
     if let Ok(_upkeep) = log.lock_upkeep_for_write()
@@ -800,14 +810,14 @@ pub(super) fn decode(frames: &Frames) -> Result<Records> {
 #[cfg(all(test, feature = "sim"))]
 mod tests {
     use super::*;
-    use crate::clock::Clock;
-    use crate::disk::SimDisk;
+    use crate::broker::Broker;
+    use crate::clock::{Clock, Timestamp};
+    use crate::disk::{Fault, Operation, SimDisk};
     use crate::log::{FetchLimits, Shared};
     use crate::partition::Partition;
     use crate::record::{FRAME_LEN, Record};
     use crate::schedule::Schedule;
-    use crate::settings::Compaction;
-    use crate::settings::TopicOptions;
+    use crate::settings::{Compaction, Retention, TopicOptions};
     use crate::support::Adjust;
     use std::collections::BTreeMap;
 
@@ -869,6 +879,34 @@ mod tests {
         let before = keys(&other);
         other.maintain().unwrap();
         assert_eq!(keys(&other), before);
+    }
+
+    #[test]
+    fn a_log_whose_maintenance_fails_does_not_hold_up_other_compactions() -> Result<()> {
+        let (disk, clock) = (SimDisk::new(1), Clock::manual(Timestamp::default()));
+        let options = Broker::options().maintenance(Maintenance::Manual);
+        let broker = options.clock(clock.clone()).open_in(disk.root())?;
+        let topic = TopicOptions::new()
+            .segment_bytes_max(4096)
+            .compaction(Compaction::ByKey(Duration::from_secs(60)))
+            .retention(Retention::Bytes(4096));
+        let log = broker.create_topic("prices", topic)?.partition(0)?;
+        for _ in 0..200 {
+            log.append([Record::new(&[0; 50]).key("tea")]).wait()?;
+        }
+        log.log().sync()?;
+        step(log.log())?;
+        let has_pass = || log.log().shared.compaction.lock().is_some();
+        assert!(has_pass());
+
+        // The retention comes before the compaction, and cannot store the new start.
+        let fault = Fault::new(Operation::Open).error(ErrorKind::TooManyFiles);
+        disk.inject(fault.forever());
+        clock.advance(Duration::from_secs(2));
+        broker.maintain();
+        assert!(!log.has_failed() && !log.health().is_ok());
+        assert!(!has_pass());
+        Ok(())
     }
 
     /// A copy that was begun before a compaction goes on after it, at an offset inside of an empty

@@ -1114,7 +1114,10 @@ impl Work for Log {
             // `maintain` has reported the error to the monitor.
             Err(_) if self.refuses_writes() => {}
             // The disk is full, or too many files are open.
-            Err(_) => self.schedule(SYNC_DELAY),
+            Err(_) => {
+                compaction::give_up(&self);
+                self.schedule(SYNC_DELAY);
+            }
         }
         if self.refuses_writes() {
             self.bounds.wake_all();
