@@ -289,6 +289,7 @@ impl Backup {
     fn stage(&mut self) -> Result<()> {
         self.staged.clear();
         let transactional = self.topics_of_transactions()?;
+        let partition_counts = self.partition_counts()?;
         if transactional.is_empty() {
             self.stage_alone(OFFSETS_TOPIC)?;
         }
@@ -311,7 +312,25 @@ impl Backup {
         if self.topics_of_processes()? != processes {
             return Err(changed("a process was created or changed"));
         }
+        for (name, topic) in &self.staged {
+            // The staged offsets may not say that the groups read new partitions from the start.
+            let before = partition_counts.get(&(name.clone(), topic.id));
+            if before.is_some_and(|count| *count < topic.options.partitions) {
+                return Err(changed("partitions were added to a topic"));
+            }
+        }
         Ok(())
+    }
+
+    /// The number of partitions of each topic of the source, by name and id.
+    fn partition_counts(&self) -> Result<BTreeMap<(String, u128), u32>> {
+        let mut counts = BTreeMap::new();
+        for name in self.source.names()? {
+            if let Some(topic) = find_topic(&*self.source, &name)? {
+                counts.insert((name, topic.id), topic.options.partitions);
+            }
+        }
+        Ok(counts)
     }
 
     /// The copy of a topic, with at least as many partitions.

@@ -379,6 +379,32 @@ fn records_that_the_source_has_lost_in_a_power_cut_are_replaced() -> Result<()> 
 }
 
 #[test]
+fn groups_do_not_skip_the_records_of_a_partition_that_is_added_during_a_backup() -> Result<()> {
+    let (broker, target) = (open(&SimDisk::new(1))?, SimDisk::new(2));
+    broker.create_topic("orders", small())?;
+    append(&log(&broker, "orders")?, 0)?;
+    let billing = broker.consumer().group("billing");
+    let billing = billing.assign([("orders", 0)]).build()?;
+    billing.commit_offsets([(("orders", 0), 1)]).wait()?;
+
+    // The first file that the backup syncs is that of the offsets.
+    let (source, is_done) = (broker.clone(), AtomicBool::new(false));
+    target.on_sync(move || {
+        if !is_done.swap(true, SeqCst) {
+            source.alter_topic("orders", |it| it.partitions(2)).unwrap();
+        }
+    });
+    broker.backup_in(target.root())?;
+
+    let restored = open(&target.after_power_cut())?;
+    assert_eq!(restored.topic("orders")?.partition_count(), 2);
+    let partitions = restored.describe_group("billing")?.partitions;
+    let committed = partitions.iter().filter(|it| it.committed.is_some());
+    assert_eq!(committed.count(), 2);
+    Ok(())
+}
+
+#[test]
 fn a_backup_does_not_overwrite_other_data() -> Result<()> {
     let (disk, broker, target) = changed_since_a_backup()?;
     let assert_refused = |broker: &Broker, target: &SimDisk, reason: &str| {
