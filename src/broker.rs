@@ -859,7 +859,7 @@ impl Broker {
             let was_deleted = finished?;
             synced?;
             if was_deleted {
-                self.erase_from_journal(name);
+                crate::topic::erase_from_journal(&self.inner.shared, name, None);
             }
             return Err(no_topic(name));
         };

@@ -115,7 +115,7 @@ impl Topic {
         options: TopicOptions,
         shared: &Arc<Shared>,
     ) -> Result<Self> {
-        if let Some(directory) = shared.with_files(|| find_empty(parent, name))? {
+        if let Some(directory) = shared.with_files(|| find_empty(parent, name, shared))? {
             let text = options.to_text(id);
             let created =
                 deletion::create_in_place(parent, name, &*directory, &text, options.partitions);
@@ -567,12 +567,8 @@ impl Topic {
         }
         let id = (self.id() != UNKNOWN_ID).then_some(self.id());
         // If the deletion is not durable, the topic may come back, and then needs its entries.
-        if synced.is_ok()
-            && let Some(journal) = self.inner.shared.journal.get()
-            && let Err(error) = journal.store.erase_topic(name, id)
-        {
-            let health = self.inner.shared.health();
-            health.failed_once(Activity::Deletion, &error);
+        if synced.is_ok() {
+            erase_from_journal(&self.inner.shared, name, id);
         }
         synced
     }
@@ -686,18 +682,36 @@ fn create_partitions(directory: &dyn Directory, mut numbers: Range<u32>) -> Resu
 }
 
 /// The directory of this name, if there is one that is empty once a deleted topic is removed.
-fn find_empty(parent: &dyn Directory, name: &str) -> Result<Option<Arc<dyn Directory>>> {
+fn find_empty(
+    parent: &dyn Directory,
+    name: &str,
+    shared: &Shared,
+) -> Result<Option<Arc<dyn Directory>>> {
     let find = || unless(ErrorKind::NotFound, parent.open_directory(name));
     if find()?.is_none() {
         return Ok(None);
     }
     let finished = deletion::finish(parent, name);
+    if matches!(finished, Ok(true)) {
+        // The deletion may have failed before it was durable, and then it has kept the entries.
+        erase_from_journal(shared, name, None);
+    }
     let Some(directory) = find()? else {
         return Ok(None);
     };
     finished?;
     let is_empty = deletion::contents(&*directory)?.is_empty();
     Ok(is_empty.then_some(directory))
+}
+
+/// Removes the entries of a topic whose deletion is durable. Without its id, this covers all topics
+/// that have had the name.
+pub(crate) fn erase_from_journal(shared: &Shared, name: &str, id: Option<u128>) {
+    if let Some(journal) = shared.journal.get()
+        && let Err(error) = journal.store.erase_topic(name, id)
+    {
+        shared.health().failed_once(Activity::Deletion, &error);
+    }
 }
 
 /// The name of a directory that belongs to no topic, for example before the topic is complete.

@@ -71,15 +71,6 @@ impl Broker {
         })
     }
 
-    /// Removes the entries of all topics that have had this name. Their deletion is durable.
-    pub(super) fn erase_from_journal(&self, name: &str) {
-        if let Some(journal) = self.inner.shared.journal.get()
-            && let Err(error) = journal.store.erase_topic(name, None)
-        {
-            self.monitor().failed_once(Activity::Deletion, &error);
-        }
-    }
-
     /// Removes the journal after the partitions were closed. It stays if one of them has failed.
     pub(super) fn close_journal(&self) {
         if let Some(journal) = self.inner.shared.journal.get()

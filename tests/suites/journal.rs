@@ -528,6 +528,19 @@ fn a_deletion_that_is_repeated_after_a_failure_erases_the_journal() -> Result<()
     Ok(())
 }
 
+#[test]
+fn a_topic_that_is_created_again_after_a_failed_deletion_erases_the_journal() -> Result<()> {
+    let bench = Bench::new(2)?;
+    flush_all(&bench.broker, &bench.topic, SECRET)?;
+    let fault = Fault::new(Operation::SyncDirectory).after(1);
+    bench.disk.inject(fault);
+    bench.broker.delete_topic("t").unwrap_err();
+    assert!(has_journal(&*bench.disk.root()));
+    bench.broker.create_topic("t", TopicOptions::new())?;
+    assert_eq!(files_with_secret(&bench.disk), [""; 0]);
+    Ok(())
+}
+
 #[cfg(feature = "cluster")]
 #[test]
 fn a_broker_that_founds_a_cluster_after_a_power_cut_keeps_its_records() -> Result<()> {
