@@ -1015,6 +1015,9 @@ impl Broker {
     /// error of a record that no receipt and no flush has reported, unless its partition was closed
     /// before. In a cluster, only a flush counts as a report, and the error is `OutcomeUnknown` if
     /// the other brokers have not answered in time.
+    ///
+    /// Also `Poisoned` if the last records of a partition cannot be put back from the journal, for
+    /// example on a full disk. They are not lost, and the next open tries it again.
     pub fn close(&self) -> Result<()> {
         let inner = &*self.inner;
         self.check_process()?;
@@ -1064,7 +1067,7 @@ impl Broker {
             .chain(&offsets)
             .map(Topic::close)
             .fold(left, Result::and);
-        self.close_journal();
+        let result = self.close_journal(result);
         inner.shared.lock.iter().for_each(Lock::release);
         self.monitor().send_events();
         result

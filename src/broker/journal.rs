@@ -71,13 +71,24 @@ impl Broker {
         })
     }
 
-    /// Removes the journal after the partitions were closed. It stays if one of them has failed.
-    pub(super) fn close_journal(&self) {
-        if let Some(journal) = self.inner.shared.journal.get()
-            && let Err(error) = journal.store.erase_all()
-        {
-            self.monitor().failed_once(Activity::Deletion, &error);
+    /// Removes the journal after the partitions were closed, which has had the result `closed`. It
+    /// stays if one of them has failed.
+    ///
+    /// # Errors
+    /// That of `closed`. Otherwise `Poisoned` if a partition is not complete without the journal.
+    pub(super) fn close_journal(&self, closed: Result<()>) -> Result<()> {
+        let Some(journal) = self.inner.shared.journal.get() else {
+            return closed;
+        };
+        let Err(error) = journal.store.erase_all() else {
+            return closed;
+        };
+        if closed.is_ok() && error.kind() == ErrorKind::Poisoned {
+            // A partition that is not open needs its entries. The reason may be gone by now.
+            return self.replay_journal()?.erase_all();
         }
+        self.monitor().failed_once(Activity::Deletion, &error);
+        closed
     }
 }
 

@@ -431,6 +431,26 @@ fn a_full_disk_after_a_power_cut_only_delays_the_replay() -> Result<()> {
 }
 
 #[test]
+fn a_close_succeeds_only_if_no_partition_needs_the_journal() -> Result<()> {
+    let bench = Bench::new(2)?;
+    flush_all(&bench.broker, &bench.topic, "a")?;
+    for stays_full in [true, false] {
+        let disk = with_journal_alone(&bench.disk, 2)?;
+        disk.set_budget(disk.used_bytes());
+        let broker = options(&bench.clock).open_in(disk.root())?;
+        if !stays_full {
+            disk.set_budget(u64::MAX);
+        }
+        let error = broker.close().err().map(|error| error.kind());
+        assert_eq!(error, stays_full.then_some(ErrorKind::Poisoned));
+        assert_eq!(has_journal(&*disk.root()), stays_full);
+        disk.set_budget(u64::MAX);
+        assert_eq!(counts_after_restart(&disk.after_power_cut())?, [1, 1]);
+    }
+    Ok(())
+}
+
+#[test]
 fn the_broker_is_healthy_again_when_a_journal_that_had_to_stay_is_erased() -> Result<()> {
     let bench = Bench::new(2)?;
     flush_all(&bench.broker, &bench.topic, "a")?;
