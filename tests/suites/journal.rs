@@ -420,10 +420,9 @@ fn a_full_disk_after_a_power_cut_only_delays_the_replay() -> Result<()> {
     let disk = with_journal_alone(&bench.disk, 2)?;
     disk.set_budget(disk.used_bytes());
     let broker = options(&bench.clock).open_in(disk.root())?;
-    assert_eq!(
-        record_counts(&broker).unwrap_err().kind(),
-        ErrorKind::NoSpace
-    );
+    let error = record_counts(&broker).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::NoSpace);
+    assert!(error.to_string().contains("free some space"), "{error}");
     broker.delete_topic("other")?;
     disk.set_budget(u64::MAX);
     assert_eq!(record_counts(&broker)?, [1, 1]);

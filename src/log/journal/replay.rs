@@ -55,9 +55,19 @@ impl Replay {
     /// need the journal afterwards. `now` is the time of day.
     pub(super) fn run(&self, directory: &Arc<dyn Directory>, now: Timestamp) -> Result<()> {
         let mut state = StateFile::read(directory.clone())?;
-        self.segments
-            .values()
-            .try_for_each(|segment| segment.run(&mut state, now))
+        let mut segments = self.segments.values();
+        let replayed = segments.try_for_each(|segment| segment.run(&mut state, now));
+        replayed.map_err(|error| match error.kind() {
+            ErrorKind::NoSpace => {
+                let message = format!(
+                    "the partition cannot be used before its last records are put back from the \
+                     journal, and the disk is too full for that. Nothing is lost: free some space, \
+                     for example by deleting a topic, and try again: {error}"
+                );
+                error.restate(ErrorKind::NoSpace, message)
+            }
+            _ => error,
+        })
     }
 
     /// Whether the files in `directory` have all batches of the entries.
