@@ -283,6 +283,21 @@ impl Controller {
                 "broker {number} is the only one with a vote, and cannot be removed"
             );
         }
+        // The change itself needs a majority of the remaining voters. Once it is in the log, so
+        // does every later entry, also the one that would replace a dead broker.
+        let remaining = &voters - &BTreeSet::from([node]);
+        let alive_count = remaining
+            .iter()
+            .filter(|voter| **voter == self.context.id || is_alive(&metrics, **voter))
+            .count();
+        if 2 * alive_count <= remaining.len() {
+            bail!(
+                Unavailable,
+                "without broker {number}, only {alive_count} of the {} brokers with a vote would \
+                 respond, which is no majority: start or replace the others first",
+                remaining.len()
+            );
+        }
         let (nodes, is_voter) = (BTreeSet::from([node]), voters.contains(&node));
         let change = if is_voter {
             ChangeMembers::RemoveVoters(nodes)

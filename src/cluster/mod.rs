@@ -255,8 +255,8 @@ impl Cluster {
     /// # Errors
     /// - `NotFound`: there is no broker with this number.
     /// - `InvalidInput`: it is the only one with a vote.
-    /// - `Unavailable`: no majority of the brokers has responded, or the replicas of a shard are
-    ///   not complete yet. The broker may be removed later.
+    /// - `Unavailable`: no majority of the remaining brokers has responded, or the replicas of a
+    ///   shard are not complete yet. The broker may be removed later.
     pub fn remove(&self, number: u32) -> Result<()> {
         let node = node(&self.node)?;
         until_removed(|| {

@@ -1818,6 +1818,21 @@ fn a_removal_ends_if_the_majority_is_lost_meanwhile() {
 }
 
 #[test]
+fn a_broker_that_the_majority_needs_is_not_removed() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        world.stop(3).await;
+        sleep(10_000).await;
+        let node = world.node(1);
+        let refusal = node.controller.remove(2).await.unwrap_err();
+        assert_eq!(refusal.kind(), ErrorKind::Unavailable);
+        // The cluster still works, and the dead broker can be removed.
+        node.context.submit(create("news", 3)).await.unwrap();
+        node.controller.remove(3).await.unwrap();
+    });
+}
+
+#[test]
 fn a_replaced_broker_joins_no_shard_again() {
     Runtime::with_seed(1).block_on(async {
         let world = World::with_orders().await;
