@@ -134,7 +134,11 @@ pub(super) fn list(broker: &Broker, parameters: &Parameters) -> Result<Reply> {
             );
         };
         let log = selection.topic.open_partition(partition)?;
-        let (start, end) = (log.log_start_offset(), log.log_end_offset());
+        let (start, mut end) = (log.log_start_offset(), log.log_end_offset());
+        if from > end {
+            // In a cluster, that may have been only the last known end.
+            end = log.confirmed_end()?;
+        }
         if !(start..=end).contains(&from) {
             bail!(
                 OutOfRange,
@@ -243,8 +247,9 @@ pub(super) fn content(broker: &Broker, parameters: &Parameters) -> Result<Reply>
     let topic = broker.topic(&parameters.required::<String>("topic")?)?;
     let log = topic.open_partition(parameters.required("partition")?)?;
     let offset: u64 = parameters.required("offset")?;
-    let is_visible =
-        topic.options().read_level != Durability::Durable || offset < log.durable_offset();
+    let is_visible = topic.options().read_level != Durability::Durable
+        || offset < log.durable_offset()
+        || (log.is_replicated() && offset < log.confirmed_end()?);
     let mut reader = log.read(offset).until(offset.saturating_add(1));
     let records = if is_visible { reader.next() } else { None }.transpose()?;
     let Some(record) = records.as_ref().and_then(Records::first) else {

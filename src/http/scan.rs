@@ -285,11 +285,14 @@ impl<T: Serialize> Merge<'_, T> {
     /// Finds where the scan of a partition begins and ends, and sets the cursors to the beginning.
     fn offsets_to_read(&mut self, partition: u32, log: &Partition) -> Result<Range<u64>> {
         let scan = self.scan;
-        let first = log.log_start_offset();
+        // With neither a leader nor a replica, the log would look shorter than it is, or empty.
+        Partition::ask_leaders([log])?;
+        let known = log.known_offsets();
+        let first = known.start;
         // Reading beyond the durable offset would cause a sync.
         let end = match scan.topic.options().read_level {
-            Durability::Durable => log.durable_offset().max(first),
-            _ => log.log_end_offset(),
+            Durability::Durable if !log.is_replicated() => log.durable_offset().max(first),
+            _ => known.end,
         };
         // The cursor must not pass records that an open transaction holds back.
         let end = log

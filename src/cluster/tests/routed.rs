@@ -130,3 +130,23 @@ fn the_sender_of_a_sealed_batch_decides_how_long_it_waits_for_room() -> Result<(
     let sent = log.append_sealed(sealed, Durability::Durable, Condition::None);
     sent.wait().map(drop)
 }
+
+#[cfg(feature = "http")]
+#[tokio::test]
+async fn the_console_does_not_take_an_outage_for_an_empty_log() {
+    use hyper::service::Service;
+    use hyper_util::service::TowerToHyperService;
+
+    let (broker, _consumer, leader) = consumer().unwrap();
+    leader.set_end(None);
+    let console = TowerToHyperService::new(crate::http::router(broker.clone()));
+    for path in [
+        "/records?topic=orders&partition=0",
+        "/records?topic=orders&partition=0&from=5",
+        "/content?topic=orders&partition=0&offset=5",
+    ] {
+        let request = axum::http::Request::get(path).body(axum::body::Body::empty());
+        let status = console.call(request.unwrap()).await.unwrap().status();
+        assert!(status.is_server_error(), "{path}: {status}");
+    }
+}
