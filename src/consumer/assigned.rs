@@ -32,6 +32,8 @@ pub(super) struct Assigned {
     pub(super) topic_id: u128,
     /// `None`: it could not be opened yet.
     pub(super) log: Option<Partition>,
+    /// The rebalance function has not heard of the partition, because its position is not known.
+    pub(super) is_unannounced: bool,
     /// Where to begin when it is opened, if the program has said so.
     pub(super) start: Option<StartAt>,
     /// The offset of the next record.

@@ -289,8 +289,12 @@ impl Consumer {
                 }
                 Admission::Denied => continue,
             }
-            let opened = assigned.open(&self.options, self.group.as_ref(), count);
-            if assigned.committed.is_none() && self.options.commits_start() {
+            let opened = if assigned.log.is_some() {
+                Ok(())
+            } else {
+                self.open_late(index)
+            };
+            if self.partitions[index].committed.is_none() && self.options.commits_start() {
                 // It could not be opened before, or it was reset.
                 self.commit_start();
             }
@@ -335,6 +339,19 @@ impl Consumer {
             self.next = index + 1;
         }
         Ok(records)
+    }
+
+    /// Tries again to open a partition, and announces it if that has waited for its position.
+    #[cold]
+    fn open_late(&mut self, index: usize) -> Result<()> {
+        let count = self.partitions.len();
+        let assigned = &mut self.partitions[index];
+        assigned.open(&self.options, self.group.as_ref(), count)?;
+        if assigned.log.is_none() || !std::mem::take(&mut assigned.is_unannounced) {
+            return Ok(());
+        }
+        let positions = BTreeMap::from([(assigned.partition.clone(), assigned.position)]);
+        self.announce(positions)
     }
 
     /// Gives up partitions as the group says, and takes over new ones if the consumer goes on.
@@ -398,11 +415,12 @@ impl Consumer {
             .partitions
             .extract_if(.., |assigned| is_lost(assigned))
             .collect();
-        if !lost.is_empty() {
-            let partitions: Vec<_> = lost
-                .iter()
-                .map(|assigned| assigned.partition.clone())
-                .collect();
+        let partitions: Vec<_> = lost
+            .iter()
+            .filter(|assigned| !assigned.is_unannounced)
+            .map(|assigned| assigned.partition.clone())
+            .collect();
+        if !partitions.is_empty() {
             self.options.on_rebalance.clone().lock()(Rebalance::Lost(&partitions));
         }
         lost
@@ -412,8 +430,13 @@ impl Consumer {
     /// released.
     fn give_up(&mut self, partitions: &[TopicPartition]) -> Result<()> {
         let committed = self.commit_automatically();
-        if !partitions.is_empty() {
-            self.options.on_rebalance.clone().lock()(Rebalance::Revoked(partitions, self));
+        let mut announced = partitions.to_vec();
+        announced.retain(|partition| {
+            self.find(partition)
+                .is_ok_and(|index| !self.partitions[index].is_unannounced)
+        });
+        if !announced.is_empty() {
+            self.options.on_rebalance.clone().lock()(Rebalance::Revoked(&announced, self));
         }
         self.partitions
             .retain(|assigned| partitions.binary_search(&assigned.partition).is_err());
@@ -437,16 +460,32 @@ impl Consumer {
                     // If it cannot be opened now, the poll that reads it tries again. But by then,
                     // the log may have a later end.
                     let error = new.open(&self.options, self.group.as_ref(), count).err();
+                    // It waits for a leader or a transaction. A process has its own positions, and
+                    // never reads with this consumer.
+                    new.is_unannounced =
+                        error.is_none() && new.log.is_none() && !self.options.is_for_process;
                     if error.is_some()
                         && self.options.start_at != StartAt::Earliest
                         && !new.is_deleted()
                     {
                         failure = error;
                     }
-                    positions.insert(new.partition.clone(), new.position);
+                    if !new.is_unannounced {
+                        positions.insert(new.partition.clone(), new.position);
+                    }
                     new
                 });
             self.partitions.push(assigned);
+        }
+        self.announce(positions)?;
+        self.commit_start();
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// Tells the rebalance function of new partitions, and goes to the positions that it sets.
+    fn announce(&mut self, mut positions: BTreeMap<TopicPartition, u64>) -> Result<()> {
+        if positions.is_empty() {
+            return Ok(());
         }
         self.options.on_rebalance.clone().lock()(Rebalance::Assigned(&mut positions));
         for assigned in &mut self.partitions {
@@ -457,8 +496,7 @@ impl Consumer {
                 assigned.seek((*position).into())?;
             }
         }
-        self.commit_start();
-        failure.map_or(Ok(()), Err)
+        Ok(())
     }
 
     /// The place of a partition in `partitions`.

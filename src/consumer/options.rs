@@ -102,7 +102,10 @@ pub enum Reset {
 pub enum Rebalance<'a> {
     /// The member gets these partitions. Reading begins at these positions, which can be changed.
     ///
-    /// If a partition is not open yet and nothing of it is committed, its position is 0. If that
+    /// A partition whose position depends on a leader or on an open transaction comes in a later
+    /// call, before any of its records is returned.
+    ///
+    /// If a partition fails to open and nothing of it is committed, its position is 0. If that
     /// stays, `start_at` decides.
     /// So keep the default, [`StartAt::Earliest`], if your function sets the positions.
     Assigned(&'a mut BTreeMap<TopicPartition, u64>),
@@ -158,7 +161,7 @@ pub struct ConsumerOptions {
     /// The first option that was given and only makes sense for a member.
     member_option: Option<&'static str>,
     /// The consumer may use the group of a stream process.
-    is_for_process: bool,
+    pub(super) is_for_process: bool,
 }
 
 impl Broker {

@@ -2,21 +2,42 @@
 
 use crate::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets, SharedOptions};
 use crate::partition::{AtEnd, Condition, Partition, Route};
-use crate::receipt::Receipt;
+use crate::receipt::{Pending, Receipt};
 use crate::record::SealedBatch;
 use crate::replication::Done;
 use crate::topic::PartitionSource;
+use crate::wait::Watermark;
 use crate::{
-    Broker, Consumer, Durability, ErrorKind, Result, StartAt, Timestamp, Topic, TopicOptions,
+    Broker, Consumer, Durability, ErrorKind, Rebalance, Result, StartAt, Timestamp, Topic,
+    TopicOptions,
 };
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::task::Waker;
 use std::time::Duration;
 
 /// Stands for the leader. It has the end of the log, or `None` while it does not respond. Its queue
-/// is always full.
+/// is always full. If it has a watermark, its responses arrive when that reaches 1.
 #[derive(Clone)]
-struct Leader(Arc<Mutex<Option<u64>>>);
+struct Leader(Arc<Mutex<Option<u64>>>, Option<Arc<Watermark>>);
+
+/// A response that arrives when the watermark reaches 1.
+struct Late(Offsets, Arc<Watermark>);
+
+impl Pending<Offsets> for Late {
+    fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<Offsets>> {
+        Ok(self.1.wait(1, waker).then_some(self.0))
+    }
+}
+
+/// A fetch that gets no response.
+struct Unanswered;
+
+impl Pending<Fetched> for Unanswered {
+    fn finish(&self, _: u32, _: Option<&Waker>) -> Result<Option<Fetched>> {
+        Ok(None)
+    }
+}
 
 impl Leader {
     fn set_end(&self, end: Option<u64>) {
@@ -49,7 +70,7 @@ impl Route for Leader {
     }
 
     fn fetch(&self, _: u64, _: FetchLimits, _: AtEnd) -> Receipt<Fetched> {
-        unreachable!("no test reads records")
+        Receipt::pending(Arc::new(Unanswered), 0)
     }
 
     fn offsets(&self, _: OffsetQuery) -> Receipt<Offsets> {
@@ -59,6 +80,9 @@ impl Route for Leader {
             stable_end: end,
             ..Offsets::default()
         });
+        if let (Some(offsets), Some(arrived)) = (offsets, &self.1) {
+            return Receipt::pending(Arc::new(Late(offsets, arrived.clone())), 0);
+        }
         Receipt::done(offsets.ok_or_else(|| error!(Unavailable, "there is no leader")))
     }
 
@@ -79,7 +103,7 @@ fn consumer() -> Result<(Broker, Consumer, Leader)> {
         ..SharedOptions::default()
     };
     let broker = options.open_in_memory()?;
-    let leader = Leader(Arc::new(Mutex::new(Some(0))));
+    let leader = Leader(Arc::new(Mutex::new(Some(0))), None);
     let orders = broker.create_topic("orders", TopicOptions::new())?;
     orders.set_source(Arc::new(leader.clone()));
     let billing = broker.consumer().group("billing");
@@ -149,4 +173,37 @@ async fn the_console_does_not_take_an_outage_for_an_empty_log() {
         let status = console.call(request.unwrap()).await.unwrap().status();
         assert!(status.is_server_error(), "{path}: {status}");
     }
+}
+
+#[test]
+fn a_partition_is_announced_when_its_position_is_known() -> Result<()> {
+    let (broker, _, _) = consumer()?;
+    let arrived = Arc::new(Watermark::default());
+    let leader = Leader(Arc::new(Mutex::new(Some(7))), Some(arrived.clone()));
+    let refunds = broker.create_topic("refunds", TopicOptions::new())?;
+    refunds.set_source(Arc::new(leader));
+    let shown = Arc::new(Mutex::new(Vec::<u64>::new()));
+    let rewind = {
+        let shown = shown.clone();
+        move |event: Rebalance<'_>| {
+            if let Rebalance::Assigned(positions) = event {
+                shown
+                    .lock()
+                    .extend(positions.values_mut().map(std::mem::take));
+            }
+        }
+    };
+    let options = broker.consumer().group("audit").subscribe(["refunds"]);
+    let mut member = options
+        .start_at(StartAt::Latest)
+        .on_rebalance(rewind)
+        .build()?;
+    member.poll(Duration::ZERO)?;
+    assert_eq!(member.assignment().len(), 1);
+    assert!(shown.lock().is_empty());
+    arrived.increment();
+    member.poll(Duration::ZERO)?;
+    assert_eq!(*shown.lock(), [7]);
+    assert_eq!(member.position(("refunds", 0))?, 0);
+    Ok(())
 }
