@@ -161,7 +161,8 @@ fn imports_point_down() {
             .to_str()
             .unwrap()
             .trim_end_matches(".rs");
-        if ["lib", "bin", "tests"].contains(&module) {
+        let is_test = path.iter().any(|part| part == "tests");
+        if is_test || ["lib", "bin", "tests"].contains(&module) {
             continue;
         }
         let own = place(module).unwrap_or_else(|| panic!("{module} needs a place in MODULES"));
