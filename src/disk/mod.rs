@@ -17,7 +17,7 @@ pub(crate) use real::open_files_limit;
 pub use real::{RealDirectory, WriteMode};
 #[cfg(feature = "sim")]
 pub use sim::{Fault, Operation, SimDisk};
-pub(crate) use window::{LARGE_PAGE, Reservation, Window};
+pub(crate) use window::{LARGE_PAGE, Reservation, SMALL_PAGE, Window};
 
 use crate::{Error, Result};
 use memmap2::MmapMut;

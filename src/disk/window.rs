@@ -10,7 +10,7 @@ use crate::disk::File;
 use memmap2::{MmapOptions, MmapRaw};
 use parking_lot::Mutex;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -22,8 +22,12 @@ use std::time::Duration;
 /// page.
 pub(crate) const LARGE_PAGE: u32 = 2 << 20;
 
-/// The number of writes after a sync that use system calls. A write to a mapped page that was just
-/// synced causes a page fault, and slows the next sync.
+/// The size of the pages for a file that is often synced. The system gives a file pages as large as
+/// the write that creates them, and a sync writes all of a mapped page.
+pub(crate) const SMALL_PAGE: u32 = 32 << 10;
+
+/// The number of writes after a sync that can be left to system calls. A write to a mapped page
+/// that was just synced causes a page fault, and slows the next sync.
 const SYSTEM_CALLS: u32 = 100;
 
 /// The address space that a file takes while it grows fast. With addresses of 32 bits, a few dozen
@@ -100,10 +104,9 @@ impl Window {
         true
     }
 
-    /// If the file will be synced soon, the next writes are left to system calls. If not, all are
-    /// copied.
-    pub(crate) fn expect_sync(&mut self, is_soon: bool) {
-        self.system_calls = if is_soon { 0 } else { SYSTEM_CALLS };
+    /// Leaves the next writes to system calls, or lets all of them be copied.
+    pub(crate) fn prefer_system_calls(&mut self, is_preferred: bool) {
+        self.system_calls = if is_preferred { 0 } else { SYSTEM_CALLS };
     }
 }
 
@@ -160,6 +163,9 @@ pub(crate) struct Reservation {
     /// [`Reservation::prepare`] extends the file to this length, if that is more.
     wanted_len: AtomicU32,
     extending: Mutex<()>,
+    wants_small_pages: AtomicBool,
+    /// The pages from this position on are no larger than [`SMALL_PAGE`].
+    small_pages_start: AtomicU32,
     /// The map of the appender's window, if [`Reservation::prepare`] has to move on in it.
     map: Mutex<Weak<Map>>,
 }
@@ -179,9 +185,26 @@ impl Reservation {
     }
 
     fn extend_locked(&self, file: &dyn File, len: u32) -> Result<()> {
-        file.reserve(len.into())?;
+        if len.saturating_sub(self.len.load(Ordering::Relaxed)) <= SMALL_PAGE {
+            file.reserve(len.into())?;
+        } else if self.wants_small_pages.load(Ordering::Relaxed) && file.mappable().is_some() {
+            reserve_small_pages(file, len.into())?;
+        } else {
+            self.small_pages_start.store(len, Ordering::Relaxed);
+            file.reserve(len.into())?;
+        }
         self.len.fetch_max(len, Ordering::Release);
         Ok(())
+    }
+
+    /// Chooses the size of the pages with which the file is extended from now on.
+    pub(crate) fn want_small_pages(&self, is_wanted: bool) {
+        self.wants_small_pages.store(is_wanted, Ordering::Relaxed);
+    }
+
+    /// Whether all reserved pages from `position` on are small.
+    pub(crate) fn has_small_pages(&self, position: u32) -> bool {
+        position >= self.small_pages_start.load(Ordering::Relaxed)
     }
 
     /// Lets the next call of [`Reservation::prepare`] extend the file to `len`.
@@ -232,6 +255,20 @@ impl Reservation {
     }
 }
 
+/// Like [`File::reserve`], in steps of [`SMALL_PAGE`].
+fn reserve_small_pages(file: &dyn File, len: u64) -> Result<()> {
+    let old_len = file.len()?;
+    let mut reserved = old_len;
+    while reserved < len {
+        reserved = (reserved + 1).next_multiple_of(SMALL_PAGE.into()).min(len);
+        if let Err(error) = file.reserve(reserved) {
+            // Other files may need the last space of the disk.
+            return file.truncate(old_len).and(Err(error));
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -252,7 +289,7 @@ mod tests {
             Reservation::default(),
             Window::default(),
         );
-        window.expect_sync(false);
+        window.prefer_system_calls(false);
         // Each write reaches over the end of a large page. The last ones need another map.
         let places = (1..FAST_MAP_LEN / LARGE_PAGE + 8)
             .map(|page| (page * LARGE_PAGE - 2, (page + 1) * LARGE_PAGE));
@@ -274,6 +311,20 @@ mod tests {
             file.read_at(&mut found, (at - 1).into())?;
             assert_eq!(found, *[&[0, 1][..], &at.to_le_bytes(), &[0]].concat());
         }
+        Ok(())
+    }
+
+    #[test]
+    fn small_pages_begin_after_the_last_large_step() -> Result<()> {
+        let (file, reservation) = (&*mapped_file("small")?, Reservation::default());
+        reservation.extend(file, SMALL_PAGE)?;
+        assert!(reservation.has_small_pages(0));
+        reservation.extend(file, LARGE_PAGE)?;
+        reservation.want_small_pages(true);
+        reservation.extend(file, 2 * LARGE_PAGE + 4096)?;
+        assert_eq!(file.len()?, u64::from(2 * LARGE_PAGE + 4096));
+        assert!(!reservation.has_small_pages(LARGE_PAGE - 1));
+        assert!(reservation.has_small_pages(LARGE_PAGE) || file.mappable().is_none());
         Ok(())
     }
 

@@ -2,7 +2,7 @@
 //!
 //! So an append is a copy into mapped memory, and cannot fail halfway because the disk is full.
 
-use crate::disk::{LARGE_PAGE, Window};
+use crate::disk::{LARGE_PAGE, SMALL_PAGE, Window};
 use crate::error::unless;
 use crate::log::Log;
 use crate::log::budget::FileBudget;
@@ -11,9 +11,6 @@ use crate::{ErrorKind, Result};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The largest step for a log that grows slowly. A sync writes all of a large page, so durable
-/// appends are faster with small steps.
-pub(super) const SLOW_STEP_MAX: u32 = 32 << 10;
 /// A log that needs the next step within this time grows fast, and gets large steps.
 const FAST_GROWTH: Duration = Duration::from_millis(20);
 /// The background thread keeps this much space ready for a log that grows fast, so that appends
@@ -22,6 +19,9 @@ const RESERVED_AHEAD: u32 = 2 * LARGE_PAGE;
 /// A log that grows by more than this between two syncs gets its pages mapped ahead. Mapping makes
 /// a page dirty, so frequent syncs would write it twice.
 const RARE_SYNC: u64 = 2 * LARGE_PAGE as u64;
+/// From this many batches between two syncs on, system calls cost more than the page faults of
+/// small mapped pages.
+const MANY_BATCHES: u32 = 20;
 pub(super) const PAGE_LEN: u32 = 4096;
 
 /// The space after the last batch of the active segment.
@@ -75,10 +75,16 @@ impl Preallocator {
         Ok(())
     }
 
-    /// Adapts to a sync that is about to write `unsynced_bytes`.
-    pub(super) fn expect_sync(&mut self, unsynced_bytes: u64) {
+    /// Adapts to a sync that is about to write `unsynced_bytes`. The last batch of `active` begins
+    /// at `last_batch`.
+    pub(super) fn expect_sync(&mut self, active: &Segment, last_batch: u32, unsynced_bytes: u64) {
         self.is_rarely_synced = unsynced_bytes > RARE_SYNC;
-        self.window.expect_sync(!self.is_rarely_synced);
+        // Appends do not count their batches, so the last one stands for all.
+        let batch_len = active.end().saturating_sub(last_batch).max(1);
+        let has_many_batches =
+            active.end().saturating_sub(active.synced()) / batch_len >= MANY_BATCHES;
+        let is_copy_faster = self.is_rarely_synced || has_many_batches && active.has_small_pages();
+        self.window.prefer_system_calls(!is_copy_faster);
     }
 
     pub(super) fn next_file(&self) -> Option<&Arc<Segment>> {
@@ -114,7 +120,7 @@ impl Preallocator {
         // Steps grow with the log, so that a small log takes little space.
         let position = active.end();
         let (grown, step_max) = match (is_fast, log.shared.limits_space()) {
-            (false, _) => (position, SLOW_STEP_MAX),
+            (false, _) => (position, SMALL_PAGE),
             // Reserved space counts against the limit.
             (true, true) => (position, LARGE_PAGE / 4),
             // A new segment continues with the large steps of the previous one.
@@ -150,7 +156,7 @@ impl Preallocator {
         self.grown_at = now;
         self.is_rarely_synced |= unsynced_bytes + growth > RARE_SYNC;
         if self.is_rarely_synced {
-            self.window.expect_sync(false);
+            self.window.prefer_system_calls(false);
         }
         if step == LARGE_PAGE {
             self.reserve_in_background(log, active, segment_bytes_max);

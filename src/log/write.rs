@@ -349,7 +349,9 @@ impl Writer {
     /// the log is idle.
     pub(super) fn begin_sync<'a>(&mut self, log: &'a Log) -> Option<PendingSync<'a>> {
         let point = self.sync_point(log)?;
-        self.space.expect_sync(self.unsynced_bytes);
+        let active = self.tails.last()?;
+        self.space
+            .expect_sync(active, self.last_batch, self.unsynced_bytes);
         Some(PendingSync {
             log,
             point,

@@ -41,6 +41,8 @@ const INDEX_ENTRY_LEN: usize = 20;
 const READ_LEN: usize = 128 << 10;
 /// Up to this many trailing bytes are overwritten with zeros instead of being cut off.
 const CLEARED_MAX: usize = 512 << 10;
+/// A segment that has at most this many unsynced bytes when it grows gets small pages.
+const FREQUENT_SYNC: u32 = 256 << 10;
 /// A compacted copy of a complete segment has this name until it takes the place of the segment.
 pub(crate) const COMPACTED: &str = "compacted";
 
@@ -472,9 +474,19 @@ impl Segment {
     /// Extends the file with zeros, so that appends below `len` through `window` are fast and do
     /// not fail on a full disk.
     pub(crate) fn reserve(&self, window: &mut Window, len: u32) -> Result<()> {
+        let synced = self.synced();
+        let is_often_synced =
+            synced > HEADER_LEN && self.end().saturating_sub(synced) <= FREQUENT_SYNC;
+        self.reservation.want_small_pages(is_often_synced);
         self.reservation.extend(&*self.file, len)?;
         window.map(&*self.file, self.end()..len);
         Ok(())
+    }
+
+    /// Whether the next appends go to small pages, of which a sync writes only those that have
+    /// changed.
+    pub(crate) fn has_small_pages(&self) -> bool {
+        self.reservation.has_small_pages(self.end())
     }
 
     /// Lets the background thread of `schedule` extend the file to `len` while appends go on.

@@ -7,10 +7,10 @@
 use super::file::{self, FileName, Group, PartitionKey};
 use super::replay::{Replay, damaged};
 use crate::clock::Clock;
-use crate::disk::{Directory, File};
+use crate::disk::{Directory, File, SMALL_PAGE};
 use crate::error::unless;
 use crate::health::{Activity, Monitor};
-use crate::log::reserve::{PAGE_LEN, SLOW_STEP_MAX};
+use crate::log::reserve::PAGE_LEN;
 use crate::log::{Log, Shared};
 use crate::schedule::{Maintenance, Work};
 use crate::{ErrorKind, Result};
@@ -289,7 +289,7 @@ impl Store {
             self.state.lock().files.entry(active.name).or_default().len = wanted.into();
             while active.len < wanted {
                 // In small steps, because large ones get large pages, which each sync would write.
-                active.len = (active.len + 1).next_multiple_of(SLOW_STEP_MAX).min(wanted);
+                active.len = (active.len + 1).next_multiple_of(SMALL_PAGE).min(wanted);
                 active.file.reserve(active.len.into())?;
             }
         }
