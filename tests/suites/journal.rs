@@ -450,6 +450,20 @@ fn a_close_succeeds_only_if_no_partition_needs_the_journal() -> Result<()> {
 }
 
 #[test]
+fn a_journal_file_that_cannot_be_removed_does_not_hide_one_that_is_needed() -> Result<()> {
+    let bench = Bench::new(2)?;
+    flush_all(&bench.broker, &bench.topic, "a")?;
+    let disk = with_journal_alone(&bench.disk, 2)?;
+    // No partition needs this file, and its name comes first.
+    disk.root().create("~journal-0000000000000000")?;
+    disk.set_budget(disk.used_bytes());
+    disk.inject(Fault::new(Operation::Remove).forever());
+    let broker = options(&bench.clock).open_in(disk.root())?;
+    assert_eq!(broker.close().unwrap_err().kind(), ErrorKind::Poisoned);
+    Ok(())
+}
+
+#[test]
 fn the_broker_is_healthy_again_when_a_journal_that_had_to_stay_is_erased() -> Result<()> {
     let bench = Bench::new(2)?;
     flush_all(&bench.broker, &bench.topic, "a")?;

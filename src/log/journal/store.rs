@@ -436,8 +436,12 @@ impl Store {
         if !is_last_step {
             return Ok(false);
         }
-        let removed = names.iter().map(|name| self.remove(&shared, *name));
-        removed.fold(Ok(()), Result::and).map(|()| true)
+        // That a file is still needed matters more than that another one could not be removed.
+        let error = names
+            .iter()
+            .filter_map(|name| self.remove(&shared, *name).err())
+            .min_by_key(|error| error.kind() != ErrorKind::Poisoned);
+        error.map_or(Ok(true), Err)
     }
 
     fn for_each_of(&self, names: &[FileName], mut act: impl FnMut(&mut FileFacts)) {
