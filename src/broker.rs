@@ -1035,6 +1035,10 @@ impl Broker {
             if let Err(error) = inner.groups.store_unstored() {
                 self.monitor().failed_once(Activity::Commit, &error);
             }
+            // The same for transactions, whose offsets the next start would publish again.
+            if let Err(error) = self.sync_transaction("") {
+                self.monitor().failed_once(Activity::Commit, &error);
+            }
             inner.sweep.last_step(self);
         }
         let left = self.backend().close();

@@ -187,6 +187,45 @@ fn a_failed_sync_leaves_all_or_nothing() -> Result<()> {
 }
 
 #[test]
+fn a_failed_sync_does_not_let_a_transaction_replace_a_later_commit() -> Result<()> {
+    // It depends on the seed what a failed sync loses.
+    for seed in 0..8 {
+        for count in 0.. {
+            let disk = SimDisk::new(seed);
+            let world = World::create(&disk, JOB_COUNT)?;
+            let (right, mut producer) = (world.broker.topic("right")?, world.unbuffered("a")?);
+            let mut consumer = world.consumer()?;
+            assert_eq!(consumer.poll(Duration::ZERO)?.len(), 2);
+            let mut transaction = producer.begin()?;
+            transaction.send_positions(&consumer)?;
+            transaction.send(&right, number(1))?;
+            drop(consumer);
+
+            let before = disk.count(Operation::Sync);
+            disk.inject(Fault::new(Operation::Sync).after(count));
+            let _ = transaction.commit();
+            disk.clear_faults();
+            if disk.count(Operation::Sync) - before <= count {
+                assert!(count > 2);
+                break;
+            }
+            world.log(("right", 0))?.reopen()?;
+            world.pass(TIMEOUT);
+            let later = world.broker.consumer().group("workers");
+            let later = later.assign([("jobs", 0)]).build()?;
+            later.commit_offsets([(("jobs", 0), JOB_COUNT)]).wait()?;
+
+            let restarted = World::open(&disk.after_power_cut())?;
+            let observer = restarted.broker.consumer().group("workers");
+            let observer = observer.assign([("jobs", 0)]).build()?;
+            let committed = observer.committed(("jobs", 0))?.map(|it| it.offset);
+            assert_eq!(committed, Some(JOB_COUNT), "seed {seed}, sync {count}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn a_backup_has_whole_transactions() -> Result<()> {
     let world = World::create(&SimDisk::new(1), 50_000)?;
     let (acknowledged, is_over) = (AtomicU64::new(0), AtomicBool::new(false));

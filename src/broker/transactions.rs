@@ -34,7 +34,7 @@ use crate::topology::Topics;
 use crate::wait::block_on;
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
@@ -42,8 +42,8 @@ use std::time::Duration;
 
 /// How often a new producer ends the transaction of an old one that keeps opening new ones.
 const INIT_ATTEMPTS_MAX: usize = 10;
-/// The pause before the stored transactions are read again after an error.
-const LOAD_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The pause before the transactions are read or stored again after an error.
+const LOG_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The log and the timers of transactions, if the broker works alone.
 ///
@@ -62,6 +62,8 @@ struct Timers {
     deadlines: TransactionTimers,
     /// The schedule has an entry for this time.
     planned: Option<Duration>,
+    /// The ids for which [`Broker::sync_completion`] has failed.
+    unsynced: BTreeSet<Arc<str>>,
 }
 
 impl LocalTransactions {
@@ -84,7 +86,7 @@ impl LocalTransactions {
     /// Ends the transactions that are overdue, and forgets the ids that have expired.
     fn maintain(self: &Arc<Self>, broker: &Broker, now: Duration) -> Result<()> {
         if let Err(error) = broker.load_transactions() {
-            self.plan(broker, &mut self.timers.lock(), now + LOAD_RETRY_DELAY);
+            self.plan(broker, &mut self.timers.lock(), now + LOG_RETRY_DELAY);
             return Err(error);
         }
         let mut timers = self.timers.lock();
@@ -95,12 +97,16 @@ impl LocalTransactions {
         });
         let next = timers.deadlines.next_deadline();
         self.plan(broker, &mut timers, next);
+        let unsynced = std::mem::take(&mut timers.unsynced);
         drop(timers);
         let mut result = Ok(());
+        for id in &unsynced {
+            result = result.and(broker.sync_completion(id));
+        }
         for (id, key) in &overdue {
             result = result.and(block_on(broker.end_overdue_transaction(id, *key)));
         }
-        if result.is_ok() && !overdue.is_empty() {
+        if result.is_ok() && !(overdue.is_empty() && unsynced.is_empty()) {
             broker.monitor().succeeded(Activity::Commit);
         }
         if let Some(command) = expiry {
@@ -411,10 +417,21 @@ impl Broker {
         self.change_transaction(id, complete, None).await?;
         // Markers can be repeated after a crash. But offsets would replace later commits.
         if has_offsets {
-            self.sync_transaction(id)
+            self.sync_completion(id)
         } else {
             self.store_transactions(id).map(drop)
         }
+    }
+
+    /// Makes `Complete` durable. After an error the timers try again, which they would not do by
+    /// themselves, because the coordinator has the transaction as ended.
+    fn sync_completion(&self, id: &Arc<str>) -> Result<()> {
+        self.sync_transaction(id).inspect_err(|_| {
+            let (local, now) = (&self.inner.transactions, self.clock().now());
+            let mut timers = local.timers.lock();
+            timers.unsynced.insert(id.clone());
+            local.plan(self, &mut timers, now + LOG_RETRY_DELAY);
+        })
     }
 
     /// Appends all markers before it waits for one, so that they share a sync. A partition that
