@@ -259,7 +259,14 @@ impl Cluster {
     ///   shard are not complete yet. The broker may be removed later.
     pub fn remove(&self, number: u32) -> Result<()> {
         let node = node(&self.node)?;
-        until_removed(|| {
+        let is_member = || {
+            Ok(self
+                .describe()?
+                .brokers
+                .iter()
+                .any(|it| it.number == number))
+        };
+        until_removed(is_member, || {
             let node = node.clone();
             self.run(async move { node.controller.remove(number).await })
         })
@@ -423,10 +430,17 @@ impl Peers for Cluster {
 }
 
 /// Retries a removal while the brokers elect a leader, or replicas are still being moved.
-fn until_removed(act: impl Fn() -> Result<()>) -> Result<()> {
+/// `is_member` says whether the cluster has the broker, and is asked before the first attempt.
+fn until_removed(is_member: impl Fn() -> Result<bool>, act: impl Fn() -> Result<()>) -> Result<()> {
     let (start, mut is_repeated) = (Instant::now(), false);
+    let mut was_member: Option<bool> = None;
     loop {
-        match act() {
+        let attempt = was_member.map_or_else(&is_member, Ok).and_then(|found| {
+            was_member = Some(found);
+            act()
+        });
+        let may_be_removed = is_repeated && was_member == Some(true);
+        match attempt {
             Err(error)
                 if error.kind() == ErrorKind::Unavailable && start.elapsed() < PROPOSAL_TIMEOUT =>
             {
@@ -434,7 +448,7 @@ fn until_removed(act: impl Fn() -> Result<()>) -> Result<()> {
                 is_repeated = true;
             }
             // An earlier attempt has succeeded, and its response was lost.
-            Err(error) if error.kind() == ErrorKind::NotFound && is_repeated => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::NotFound && may_be_removed => return Ok(()),
             result => return result,
         }
     }
@@ -540,7 +554,16 @@ impl Remote {
     /// # Errors
     /// As for [`Cluster::remove`].
     pub fn remove(&self, number: u32) -> Result<()> {
-        until_removed(|| self.call::<Mirrored<_>>(&Request::Remove(number))?.0)
+        let is_member = || {
+            Ok(self
+                .describe()?
+                .brokers
+                .iter()
+                .any(|it| it.number == number))
+        };
+        until_removed(is_member, || {
+            self.call::<Mirrored<_>>(&Request::Remove(number))?.0
+        })
     }
 }
 

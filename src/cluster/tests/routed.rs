@@ -207,3 +207,19 @@ fn a_partition_is_announced_when_its_position_is_known() -> Result<()> {
     assert_eq!(member.position(("refunds", 0))?, 0);
     Ok(())
 }
+
+#[test]
+fn the_removal_of_an_unknown_broker_fails_also_after_an_election() {
+    for is_member in [true, false] {
+        let responses = Mutex::new(vec![ErrorKind::NotFound, ErrorKind::Unavailable]);
+        let remove = || {
+            Err(crate::Error::new(
+                responses.lock().pop().unwrap(),
+                String::new(),
+            ))
+        };
+        let result = crate::cluster::until_removed(|| Ok(is_member), remove);
+        let error = result.err().map(|error| error.kind());
+        assert_eq!(error, (!is_member).then_some(ErrorKind::NotFound));
+    }
+}
