@@ -289,13 +289,17 @@ impl Backup {
     fn stage(&mut self) -> Result<()> {
         self.staged.clear();
         let transactional = self.topics_of_transactions()?;
-        let partition_counts = self.partition_counts()?;
+        let mut partition_counts = self.partition_counts()?;
         if transactional.is_empty() {
             self.stage_alone(OFFSETS_TOPIC)?;
         }
         let processes = self.topics_of_processes()?;
         if !transactional.is_empty() {
             retry(|| self.stage_together(&processes.topics, &transactional))?;
+        }
+        // The staged offsets may know a topic that was created meanwhile, with only one partition.
+        for key in self.partition_counts()?.into_keys() {
+            partition_counts.entry(key).or_insert(1);
         }
         for name in self.source.names()? {
             let is_together = processes.topics.contains(&name) || transactional.contains(&name);

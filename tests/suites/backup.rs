@@ -405,6 +405,49 @@ fn groups_do_not_skip_the_records_of_a_partition_that_is_added_during_a_backup()
 }
 
 #[test]
+fn a_topic_that_is_created_and_grown_during_a_backup_has_all_its_offsets() -> Result<()> {
+    fn commit(broker: &Broker, topic: &str) -> Result<()> {
+        append(&log(broker, topic)?, 0)?;
+        let group = broker.consumer().group(topic);
+        let group = group.assign([(topic, 0)]).build()?;
+        group.commit_offsets([((topic, 0), 1)]).wait().map(drop)
+    }
+
+    let (broker, target) = (open(&SimDisk::new(1))?, SimDisk::new(2));
+    let orders = broker.create_topic("orders", small())?;
+    commit(&broker, "orders")?;
+    let mut producer = broker.transactional_producer("till").build()?;
+    for _ in 0..2 {
+        let mut transaction = producer.begin()?;
+        transaction.send(&orders, Record::new(&[0; 3000]))?;
+        transaction.commit()?;
+    }
+    broker.maintain();
+
+    // The backup syncs the complete segment of "orders" before it takes the snapshot of the
+    // offsets, and all other files after that.
+    let (source, sync_count) = (broker.clone(), AtomicU64::new(0));
+    target.on_sync(move || match sync_count.fetch_add(1, SeqCst) {
+        0 => {
+            source.create_topic("refunds", small()).unwrap();
+            commit(&source, "refunds").unwrap();
+        }
+        1 => source
+            .alter_topic("refunds", |it| it.partitions(2))
+            .unwrap(),
+        _ => {}
+    });
+    broker.backup_in(target.root())?;
+
+    let restored = open(&target.after_power_cut())?;
+    assert_eq!(restored.topic("refunds")?.partition_count(), 2);
+    let partitions = restored.describe_group("refunds")?.partitions;
+    let committed = partitions.iter().filter(|it| it.committed.is_some());
+    assert_eq!(committed.count(), 2);
+    Ok(())
+}
+
+#[test]
 fn a_backup_does_not_overwrite_other_data() -> Result<()> {
     let (disk, broker, target) = changed_since_a_backup()?;
     let assert_refused = |broker: &Broker, target: &SimDisk, reason: &str| {
