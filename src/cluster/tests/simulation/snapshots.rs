@@ -167,6 +167,7 @@ fn the_groups_of_a_snapshot_appear_only_after_its_topics() {
             partition: ("orders", 0).into(),
             ownership: None,
             committed: Committed {
+                leader_epoch: None,
                 topic_id: 8,
                 revision: Default::default(),
                 offset: CommittedOffset::new(0),
