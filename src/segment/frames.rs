@@ -365,9 +365,10 @@ impl Frames {
     /// Reads `len` bytes from the position on, or fewer if `end` comes before. Returns where they
     /// begin in the buffer.
     fn fill(&mut self, segment: &Segment, len: usize, end: u32) -> Result<usize> {
-        let at = self.position.wrapping_sub(self.buffer_start) as usize;
-        if at + len <= self.buffer.len() {
-            Ok(at)
+        // A position before the buffer becomes a large number, so the sum needs more than 32 bits.
+        let at = self.position.wrapping_sub(self.buffer_start);
+        if u64::from(at) + len as u64 <= self.buffer.len() as u64 {
+            Ok(at as usize)
         } else {
             self.read(segment, len, end).map(|()| 0)
         }
@@ -406,7 +407,22 @@ mod tests {
     use super::*;
     use crate::disk::{SimDisk, Window};
     use crate::record::{Batch, Record, Timestamp, TimestampSource};
-    use crate::segment::INDEX_STEP;
+    use crate::segment::{HEADER_LEN, INDEX_STEP};
+
+    /// A reader goes back when it has searched behind damage in vain.
+    #[test]
+    fn the_position_may_lie_just_before_the_buffer() -> Result<()> {
+        let segment = Segment::create(&*SimDisk::new(1).root(), None)?.start(None, 0, 1)?;
+        let mut batch = Batch::new();
+        batch.push(&Record::new("a"));
+        batch.finish(Timestamp::default(), TimestampSource::Producer)?;
+        segment.append(&mut Window::default(), batch.framed(0), 0)?;
+        let mut frames = Frames::new(HEADER_LEN + FRAME_ALIGN as u32);
+        assert!(frames.next(&segment, segment.end())?.is_none());
+        frames.position = HEADER_LEN;
+        assert!(frames.next(&segment, segment.end())?.is_some());
+        Ok(())
+    }
 
     /// The records keep the buffer as long as the program keeps them.
     #[test]
