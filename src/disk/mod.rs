@@ -62,7 +62,8 @@ pub trait Directory: fmt::Debug + Send + Sync {
 
     /// The names of all files and directories in this one, in any order.
     ///
-    /// The lock file is left out.
+    /// The lock file is left out. A file that is renamed meanwhile is listed under its old name,
+    /// its new name, or both.
     ///
     /// # Errors
     /// `NotFound` if this directory was removed.

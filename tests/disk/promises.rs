@@ -4,6 +4,7 @@ use crate::support::{TempDir, repeat, size, skip_under_wine};
 use annals::ErrorKind;
 use annals::disk::{Directory, File, RealDirectory, SimDisk, WriteMode};
 use fastrand::Rng;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Calls `test` with each kind of directory.
@@ -244,4 +245,34 @@ fn a_file_is_a_vector() {
             250
         },
     );
+}
+
+#[test]
+fn a_file_that_is_being_renamed_is_listed() {
+    const COUNT: usize = 3000;
+    // Only Linux lists a directory in one step. Other systems can miss a file that is renamed twice
+    // during one call of `names`.
+    let round_count = if cfg!(target_os = "linux") { 3 } else { 1 };
+    let place = TempDir::new();
+    let directory = RealDirectory::create(&*place).unwrap();
+    // A new name comes earlier in the alphabet, as that of a segment does when it is complete.
+    let name = |round: usize, number: usize| format!("{}-{number}", round_count - round);
+    for number in 0..COUNT {
+        directory.create(&name(0, number)).unwrap();
+    }
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for round in 0..round_count {
+                for number in 0..COUNT {
+                    let renamed = directory.rename(&name(round, number), &name(round + 1, number));
+                    renamed.unwrap();
+                }
+            }
+        });
+        while !writer.is_finished() {
+            let names = directory.names().unwrap();
+            let numbers: BTreeSet<_> = names.iter().map(|name| name.split('-').nth(1)).collect();
+            assert_eq!(numbers.len(), COUNT);
+        }
+    });
 }

@@ -396,35 +396,3 @@ fn links_are_not_followed() {
     assert_eq!(fs::read(place.join("secret")).unwrap(), b"secret");
     assert_eq!(fs::read(place.join("other/file")).unwrap(), b"file");
 }
-
-#[test]
-#[cfg(target_os = "linux")]
-fn a_file_that_is_being_renamed_is_listed() {
-    let place = TempDir::new();
-    let directory = RealDirectory::create(&*place).unwrap();
-    (0..3000).for_each(|number| drop(directory.create(&format!("{number}-0")).unwrap()));
-    let rename = |round, number| {
-        directory
-            .rename(
-                &format!("{number}-{round}"),
-                &format!("{number}-{}", round + 1),
-            )
-            .unwrap()
-    };
-    std::thread::scope(|scope| {
-        let writer = scope
-            .spawn(|| (0..3).for_each(|round| (0..3000).for_each(|number| rename(round, number))));
-        while !writer.is_finished() {
-            // Some file systems list it under both names.
-            let names = directory.names().unwrap();
-            assert_eq!(
-                names
-                    .iter()
-                    .map(|name| name.split('-').next())
-                    .collect::<std::collections::BTreeSet<_>>()
-                    .len(),
-                3000
-            );
-        }
-    });
-}

@@ -207,6 +207,19 @@ fn hides_name(error: &io::Error) -> bool {
     )
 }
 
+/// The names in a directory, on a system that takes many calls to `list` them.
+///
+/// A file that is renamed between two of these calls can be missing under both names, and a reader
+/// would see a log end too early. A second listing has the new name.
+#[cfg(not(target_os = "linux"))]
+fn list_twice<E>(list: impl Fn() -> Result<Vec<String>, E>) -> Result<Vec<String>, E> {
+    let mut names = list()?;
+    names.append(&mut list()?);
+    names.sort_unstable();
+    names.dedup();
+    Ok(names)
+}
+
 /// The text of the lock file, which tells other processes who holds the lock. It always has the
 /// same length, because cutting a file is slow.
 fn lock_holder() -> String {

@@ -287,9 +287,11 @@ fn list(directory: OwnedFd) -> rustix::io::Result<Vec<String>> {
 
 #[cfg(not(target_os = "linux"))]
 fn list(directory: OwnedFd) -> rustix::io::Result<Vec<String>> {
-    Dir::new(directory)?
-        .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
-        .collect()
+    super::list_twice(|| {
+        Dir::read_from(&directory)?
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+            .collect()
+    })
 }
 
 impl Native for SystemDirectory {

@@ -124,7 +124,7 @@ impl Native for SystemDirectory {
                 .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
                 .collect()
         };
-        list().map_err(|error| failed(&self.path, error))
+        super::list_twice(list).map_err(|error| failed(&self.path, error))
     }
 
     fn kind_of(&self, name: &str) -> Result<Option<Kind>> {
