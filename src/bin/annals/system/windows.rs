@@ -12,10 +12,10 @@ use std::path::Path;
 use std::ptr::null_mut;
 use std::time::{Duration, Instant};
 use windows_sys::Wdk::Storage::FileSystem::{
-    FILE_PIPE_CLOSING_STATE, FILE_PIPE_LOCAL_INFORMATION, FilePipeLocalInformation,
+    FILE_PIPE_CONNECTED_STATE, FILE_PIPE_LOCAL_INFORMATION, FilePipeLocalInformation,
     NtQueryInformationFile,
 };
-use windows_sys::Win32::Foundation::ERROR_LOCK_VIOLATION;
+use windows_sys::Win32::Foundation::{ERROR_LOCK_VIOLATION, STATUS_SUCCESS};
 use windows_sys::Win32::Storage::FileSystem::{
     FILE_FLAG_BACKUP_SEMANTICS, FILE_TYPE_DISK, FILE_TYPE_PIPE, GetFileType, LockFile,
 };
@@ -66,21 +66,26 @@ fn available_len(pipe: impl AsHandle) -> Option<u32> {
     (status != 0).then_some(len)
 }
 
-pub fn refuse_closed_pipe() -> io::Result<()> {
+/// Whether the reader of standard output has closed the pipe. `None`: the output is no pipe, or its
+/// handle lacks the right to read attributes.
+fn is_pipe_closed() -> Option<bool> {
     let mut status = IO_STATUS_BLOCK::default();
     let mut facts = FILE_PIPE_LOCAL_INFORMATION::default();
-    // SAFETY: `facts` has the type and the size that this class needs. If the output is no pipe,
-    // the call fails and leaves `facts` as it is.
-    unsafe {
+    // SAFETY: `facts` has the type and the size that this class needs.
+    let result = unsafe {
         NtQueryInformationFile(
             io::stdout().as_raw_handle(),
             &raw mut status,
             (&raw mut facts).cast(),
             size_of_val(&facts) as u32,
             FilePipeLocalInformation,
-        );
-    }
-    if facts.NamedPipeState == FILE_PIPE_CLOSING_STATE {
+        )
+    };
+    (result == STATUS_SUCCESS).then_some(facts.NamedPipeState != FILE_PIPE_CONNECTED_STATE)
+}
+
+pub fn refuse_closed_pipe() -> io::Result<()> {
+    if is_pipe_closed() == Some(true) {
         return Err(io::ErrorKind::BrokenPipe.into());
     }
     Ok(())
@@ -94,7 +99,13 @@ pub fn wait_until_empty(pipe: &File, timeout: Duration) -> io::Result<bool> {
         return Ok(false);
     };
     // A pipe whose reader has ended is empty, whether or not its bytes were read.
-    refuse_closed_pipe().and(flushed).map(|()| true)
+    match is_pipe_closed() {
+        Some(false) => flushed.map(|()| true),
+        Some(true) => Err(io::ErrorKind::BrokenPipe.into()),
+        None => flushed.and(Err(io::Error::other(
+            "Windows does not tell whether this pipe was read: redirect the output to a file",
+        ))),
+    }
 }
 
 pub fn sync_output(file: &File) -> io::Result<()> {
