@@ -6,6 +6,7 @@
 use crate::Result;
 use crate::kafka::apis::{self, PendingResponse, Request};
 use crate::kafka::call::Session;
+use crate::kafka::socket::{Direction, TimedSocket};
 use crate::kafka::wire::LENGTH_LEN;
 use rustls::{ServerConnection, StreamOwned};
 use std::collections::VecDeque;
@@ -28,7 +29,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often a waiting thread checks its deadline, and whether client and server are still there.
 ///
-/// On Windows, shutting a socket down does not end a read that has begun.
+/// On Windows, shutting a socket down does not end a wait that has begun.
 const CHECK_INTERVAL: Duration = Duration::from_secs(if cfg!(windows) { 1 } else { 5 });
 
 const READ_BUFFER_LEN: usize = 8 << 10;
@@ -38,11 +39,9 @@ pub(crate) fn serve(tcp: Arc<TcpStream>, session: Arc<Session>) -> Result<()> {
     let options = &session.service.options;
     let check_interval = CHECK_INTERVAL.min(options.idle_max / 2);
     tcp.set_nodelay(true)?;
-    tcp.set_read_timeout(Some(check_interval))?;
-    tcp.set_write_timeout(Some(check_interval))?;
     let login_deadline = Instant::now() + LOGIN_TIMEOUT.min(options.idle_max);
     let socket = Socket {
-        tcp,
+        tcp: TimedSocket::new(tcp, check_interval)?,
         session: session.clone(),
         deadline: login_deadline,
         reading: Reading::Wait,
@@ -314,7 +313,7 @@ impl Wake for Signal {
 
 /// A socket whose calls end at a deadline, however slowly the bytes arrive.
 struct Socket {
-    tcp: Arc<TcpStream>,
+    tcp: TimedSocket,
     session: Arc<Session>,
     deadline: Instant,
     reading: Reading,
@@ -331,12 +330,16 @@ impl Socket {
     }
 
     /// Repeats a call whenever the socket's own timeout has ended it.
-    fn retry<T>(&self, mut call: impl FnMut(&TcpStream) -> io::Result<T>) -> io::Result<T> {
+    fn retry(
+        &self,
+        direction: Direction,
+        mut call: impl FnMut(&TcpStream) -> io::Result<usize>,
+    ) -> io::Result<usize> {
         use io::ErrorKind::*;
         loop {
             self.ensure_time_is_left()?;
-            match call(&self.tcp) {
-                Err(error) if matches!(error.kind(), WouldBlock | TimedOut | Interrupted) => {}
+            match self.tcp.transfer(direction, &mut call) {
+                Err(error) if matches!(error.kind(), WouldBlock | Interrupted) => {}
                 result => return result,
             }
         }
@@ -345,23 +348,20 @@ impl Socket {
 
 impl Read for Socket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.reading == Reading::Wait {
-            return self.retry(|mut tcp| tcp.read(buffer));
+        match self.reading {
+            Reading::Wait => self.retry(Direction::Read, |mut tcp| tcp.read(buffer)),
+            Reading::Available => self.tcp.read_available(buffer),
         }
-        self.tcp.set_nonblocking(true)?;
-        let result = (&*self.tcp).read(buffer);
-        self.tcp.set_nonblocking(false)?;
-        result
     }
 }
 
 impl Write for Socket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.retry(|mut tcp| tcp.write(bytes))
+        self.retry(Direction::Write, |mut tcp| tcp.write(bytes))
     }
 
     fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
-        self.retry(|mut tcp| tcp.write_vectored(parts))
+        self.retry(Direction::Write, |mut tcp| tcp.write_vectored(parts))
     }
 
     fn flush(&mut self) -> io::Result<()> {

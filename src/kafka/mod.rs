@@ -22,7 +22,7 @@
 //                   one `async fn` for each API. They know no socket and need no runtime
 //     coordination  the way of such a function to the coordinator of the groups
 //     call          what such a function can use: the broker, the client, permissions, a timeout
-//     leaders  options  users  access  tls  memory  partition_lists
+//     leaders  options  users  access  tls  memory  partition_lists  socket
 
 mod access;
 mod apis;
@@ -43,8 +43,8 @@ mod partition_lists;
 mod produce;
 mod replicas;
 mod sasl;
-
 mod server;
+mod socket;
 mod tls;
 mod topics;
 mod transactions;
