@@ -283,6 +283,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(windows, ignore = "no file is mapped on Windows")]
     fn bytes_stay_while_the_window_moves() -> Result<()> {
         let (file, reservation, mut window) = (
             &*mapped_file("moves")?,

@@ -2,7 +2,7 @@
 //! comes.
 
 use crate::support::{TempDir, repeat, size};
-use annals::disk::{Directory, File, Operation, RealDirectory, SimDisk};
+use annals::disk::{Directory, File, Operation, RealDirectory, SimDisk, WriteMode};
 use annals::{ErrorKind, Result};
 use std::sync::Arc;
 
@@ -114,6 +114,16 @@ fn names_are_free_while_removed_files_are_open() -> Result<()> {
     }
     assert_eq!(disk.used_bytes(), 0);
     assert_eq!(std::fs::read_dir(&path)?.count(), 0);
+    Ok(())
+}
+
+/// Windows refuses to cut a mapped file, and a log cuts files that are open.
+#[test]
+fn no_file_is_mapped_with_the_rules_of_windows() -> Result<()> {
+    assert!(SimDisk::windows(1).root().create("a")?.mappable().is_none());
+    let path = TempDir::new();
+    let directory = RealDirectory::open(&path)?.write_mode(WriteMode::Mapped);
+    assert_eq!(directory.create("a")?.mappable().is_none(), cfg!(windows));
     Ok(())
 }
 
