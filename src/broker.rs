@@ -13,6 +13,7 @@
 //! ```
 
 mod backend;
+mod groups;
 mod journal;
 mod replicated;
 mod retention;
@@ -23,12 +24,15 @@ mod transactions;
 #[cfg(feature = "cluster")]
 pub(crate) use backend::{Alteration, Leadership};
 pub(crate) use backend::{Backend, Leaders};
+pub(crate) use groups::{GroupBackend, Membership};
 pub(crate) use replicated::Peers;
 #[cfg(feature = "cluster")]
 pub(crate) use replicated::{CLUSTER_DIRECTORY, WeakBroker};
 #[cfg(feature = "cluster")]
 pub(crate) use transaction_log::read_transactions;
 pub(crate) use transaction_log::{TRANSACTIONS_TOPIC, decode_transaction};
+
+pub(crate) use transactions::{Holder, TransactionBackend};
 
 use crate::clock::Clock;
 use crate::coordinator::TopicFacts;
@@ -688,6 +692,13 @@ impl Broker {
     ///   used.
     /// - `Closed`: the broker was closed.
     pub fn topic(&self, name: &str) -> Result<Topic> {
+        refuse_own(name)?;
+        self.backend().refresh_topic(self, name)?;
+        self.known_topic(name)
+    }
+
+    /// Like [`Broker::topic`], but asks other processes only about a topic that is new to this one.
+    pub(crate) fn known_topic(&self, name: &str) -> Result<Topic> {
         let topic = self.find_topic(name)?;
         topic.sync_names().map(|()| topic)
     }
@@ -973,6 +984,7 @@ impl Broker {
             // obsolete.
             schedule.wake_thread();
         }
+        self.backend().catch_up();
     }
 
     /// Like [`close`](Self::close), but returns a receipt to await instead of blocking.
@@ -1082,6 +1094,11 @@ impl Broker {
             .backend
             .get()
             .map_or(&Local, |backend| &**backend)
+    }
+
+    /// The coordinator of this broker's transactional producers.
+    pub(crate) fn transactions(&self) -> &dyn TransactionBackend {
+        self.backend().transactions()
     }
 
     /// Tells a topic how to open its partitions. Committed offsets are always in the directory.
@@ -1292,7 +1309,7 @@ impl Broker {
     /// `Corrupt` if the committed offsets are damaged, `Closed` if the broker was closed.
     #[doc(alias = "listGroups")]
     pub fn groups(&self) -> Result<Vec<String>> {
-        Ok(self.loaded_groups()?.names())
+        self.backend().group_names(self)
     }
 
     /// Describes a group: its members, their partitions, and how far each was read.
@@ -1307,6 +1324,10 @@ impl Broker {
     /// Otherwise as for [`Broker::groups`].
     #[doc(alias = "describeGroups")]
     pub fn describe_group(&self, name: &str) -> Result<GroupDescription> {
+        self.backend().describe_group(self, name)
+    }
+
+    fn describe_own_group(&self, name: &str) -> Result<GroupDescription> {
         let mut group = self.loaded_groups()?.describe(name, |partition| {
             let topic = self.find_topic(&partition.topic)?;
             Ok((topic.id(), topic.open_partition(partition.partition)))
@@ -1349,7 +1370,7 @@ impl Broker {
 
     fn forget_group(&self, name: &str) -> Result<()> {
         self.check_writable()?;
-        self.loaded_groups()?.delete(name)
+        self.backend().delete_group(self, name)
     }
 
     /// The groups. Their offsets are read when they are first needed.

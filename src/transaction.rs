@@ -3,19 +3,18 @@
 //! A transaction keeps its records in memory until it is committed or its buffer is full. So a small
 //! one takes the same few syncs for any number of partitions, and aborting it costs nothing.
 
-use crate::broker::Broker;
+use crate::broker::{Broker, Holder};
 use crate::consumer::Consumer;
-use crate::coordinator::{Commit, CommittedOffset, Origin, ProducerEpoch, TransactionAction};
+use crate::coordinator::{Commit, CommittedOffset, ProducerEpoch};
 use crate::error::Reason;
 use crate::group::LogRecords;
 use crate::log::producers::sequence_after;
-use crate::partition::{Condition, Partition, ROOM_TIMEOUT};
+use crate::partition::{Partition, ROOM_TIMEOUT};
 use crate::producer::Partitioner;
 use crate::receipt::{Durability, Receipt};
-use crate::record::{AsRecord, Batch, BatchProducer, Compression, Outcome, Record, TopicPartition};
+use crate::record::{AsRecord, Batch, BatchProducer, Compression, Record, TopicPartition};
 use crate::topic::Topic;
 use crate::typed::TypedTopic;
-use crate::wait::block_on;
 use crate::{Error, ErrorKind, Result};
 use crossbeam_channel::Receiver;
 use std::collections::BTreeMap;
@@ -129,7 +128,9 @@ impl TransactionOptions {
     fn init(&self, current: Option<ProducerEpoch>) -> Result<ProducerEpoch> {
         let Self { broker, id, .. } = self;
         broker.check()?;
-        block_on(broker.init_transactional_id(id, self.timeout, Origin::Broker, current, None))
+        broker
+            .transactions()
+            .init(broker, id, self.timeout, current)
     }
 }
 
@@ -177,14 +178,11 @@ impl TransactionalProducer {
                 Err(_) => self.needs_epoch = true,
             }
         }
-        let TransactionOptions { broker, id, .. } = &self.options;
+        let broker = &self.options.broker;
         let spread = broker
             .check()
             .map(|()| broker.fork_random().usize(..1 << 24))?;
-        let is_current = broker.read_transactions(|all| {
-            let known = all.get(id).filter(|it| it.producer == self.producer);
-            known.is_some_and(|it| !it.needs_new_producer_id())
-        })?;
+        let is_current = broker.transactions().is_current(self.holder())?;
         if self.needs_epoch || !is_current {
             self.renew()?;
         }
@@ -199,9 +197,12 @@ impl TransactionalProducer {
         Ok(())
     }
 
-    fn change(&self, action: TransactionAction) -> Result<()> {
-        let TransactionOptions { broker, id, .. } = &self.options;
-        block_on(broker.change_transaction(id, action, None))
+    fn holder(&self) -> Holder<'_> {
+        Holder {
+            broker: &self.options.broker,
+            id: &self.options.id,
+            producer: self.producer,
+        }
     }
 }
 
@@ -384,9 +385,11 @@ impl<'a> Transaction<'a> {
             // The transaction is empty.
             return Ok(());
         }
-        let TransactionOptions { broker, id, .. } = &producer.options;
-        let end = broker.end_transaction(id, producer.producer, Outcome::Committed, None);
-        let ended = block_on(end);
+        let ended = producer
+            .options
+            .broker
+            .transactions()
+            .commit(producer.holder());
         // Only a refusal of the coordinator has a reason.
         ended.map_err(|error| match error.reason() {
             Some(_) => error,
@@ -530,28 +533,17 @@ impl TransactionalProducer {
         partitions: BTreeMap<PartitionKey, Unwritten>,
         commits: Vec<(Commit, Vec<LogRecords>)>,
     ) -> Result<()> {
-        let (broker, id) = (self.options.broker.clone(), self.options.id.clone());
-        // The last transaction may be committed, and still lack a marker.
-        block_on(broker.finish_transaction(&id))?;
+        let broker = self.options.broker.clone();
         self.needs_epoch = true;
-        let names = partitions.values().map(|it| it.log.id().clone());
-        self.change(TransactionAction::AddPartitions(
-            self.producer,
-            names.collect(),
-        ))?;
-        let mut receipts = Vec::new();
-        for (commit, inputs) in commits {
-            self.change(TransactionAction::AddOffsets(self.producer, commit))?;
-            // A power cut must not leave an offset without the records before it.
-            let durable = |(log, records): LogRecords| log.receipt(Durability::Durable, records);
-            receipts.extend(inputs.into_iter().map(durable));
-        }
-        // Otherwise a power cut could leave records of a transaction that nobody knows, or ends.
-        broker.sync_transaction(&id)?;
+        let names = partitions.values().map(|it| it.log.id().clone()).collect();
+        let (commits, inputs): (_, Vec<_>) = commits.into_iter().unzip();
+        broker.transactions().add(self.holder(), names, commits)?;
+        // A power cut must not leave an offset without the records before it.
+        let durable = |(log, records): LogRecords| log.receipt(Durability::Durable, records);
+        let mut receipts: Vec<_> = inputs.into_iter().flatten().map(durable).collect();
 
         for (key, Unwritten { log, batches }) in partitions {
-            let number = broker.read_transactions(|it| it.number_for(&id, self.producer, log.id()));
-            let condition = Condition::InTransaction(number??);
+            let condition = broker.transactions().condition(self.holder(), log.id())?;
             let sequence = self.sequences.entry(key).or_default();
             for mut batch in batches {
                 log.wait_for_leader(ROOM_TIMEOUT)?;
@@ -569,21 +561,18 @@ impl TransactionalProducer {
         receipts.into_iter().try_for_each(|it| it.wait().map(drop))
     }
 
-    /// Whether the coordinator is known to have given the id to another producer.
     fn is_replaced(&self) -> bool {
-        let TransactionOptions { broker, id, .. } = &self.options;
-        let is_replaced = broker.read_transactions(|all| {
-            all.get(id)
-                .is_some_and(|it| !it.yields_to(Some(self.producer)))
-        });
-        is_replaced.unwrap_or(false)
+        self.options
+            .broker
+            .transactions()
+            .is_replaced(self.holder())
     }
 }
 
 /// Opens a partition through `broker`, because only that one will write the markers.
 fn open(broker: &Broker, topic: &Topic, partition: u32) -> Result<Partition> {
     topic.ensure_not_internal()?;
-    let own = broker.topic(topic.name())?;
+    let own = broker.known_topic(topic.name())?;
     if own.id() != topic.id() {
         bail!(
             NotFound,

@@ -1,17 +1,22 @@
-//! Where the topics of a broker are decided: in its own directory, or by a cluster.
+//! Where the topics and groups of a broker are decided: in its own directory, by a cluster, or by
+//! the brokers to which it is connected.
 
 use super::Broker;
+use super::groups::{GroupBackend, OwnGroup};
+use super::transactions::{OwnTransactions, TransactionBackend};
 use crate::Result;
+use crate::group::GroupDescription;
 use crate::partition::Partition;
 use crate::replication::shard_of;
 use crate::settings::TopicOptions;
 use crate::topic::{PartitionSource, Topic};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-/// Finds and changes topics, and opens their partitions.
+/// Finds and changes topics and groups, and opens partitions.
 ///
 /// The broker has checked names, options and safeguards before. Nothing here needs a directory,
-/// except the provided methods, which read that of the broker.
+/// except the provided methods. They use that of the broker, and the coordinator in this process.
 pub(crate) trait Backend: PartitionSource {
     /// The names of all topics, in sorted order.
     fn topic_names(&self, broker: &Broker) -> Result<Vec<String>> {
@@ -22,6 +27,11 @@ pub(crate) trait Backend: PartitionSource {
     /// `NotFound` if there is no topic of this name.
     fn topic(&self, broker: &Broker, name: &str) -> Result<Topic> {
         broker.stored_topic(name)
+    }
+
+    /// Finds out whether another process has changed a topic, if [`Backend::topic`] would not.
+    fn refresh_topic(&self, _: &Broker, _name: &str) -> Result<()> {
+        Ok(())
     }
 
     fn create_topic(
@@ -35,6 +45,31 @@ pub(crate) trait Backend: PartitionSource {
     fn alter_topic(&self, broker: &Broker, topic: &Topic, change: Alteration<'_>) -> Result<()>;
 
     fn delete_topic(&self, broker: &Broker, name: &str) -> Result<()>;
+
+    /// As [`Broker::open_group`].
+    fn open_group(&self, broker: &Broker, name: &str) -> Result<Arc<dyn GroupBackend>> {
+        OwnGroup::open(broker, name)
+    }
+
+    /// The names of all groups, in sorted order.
+    fn group_names(&self, broker: &Broker) -> Result<Vec<String>> {
+        Ok(broker.loaded_groups()?.names())
+    }
+
+    fn describe_group(&self, broker: &Broker, name: &str) -> Result<GroupDescription> {
+        broker.describe_own_group(name)
+    }
+
+    fn delete_group(&self, broker: &Broker, name: &str) -> Result<()> {
+        broker.loaded_groups()?.delete(name)
+    }
+
+    fn transactions(&self) -> &dyn TransactionBackend {
+        &OwnTransactions
+    }
+
+    /// Does at once what the backend would otherwise do from time to time.
+    fn catch_up(&self) {}
 
     /// The leaders as they were a moment ago. This does not wait for the network.
     fn leaders(&self) -> Result<Leaders>;

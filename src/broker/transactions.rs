@@ -21,7 +21,7 @@
 use super::transaction_log::{TRANSACTIONS_TOPIC, TransactionLog};
 use super::{Broker, Inner};
 use crate::coordinator::{
-    Command, Init, Origin, ProducerEpoch, Status, TransactionAction, TransactionCommand,
+    Command, Commit, Init, Origin, ProducerEpoch, Status, TransactionAction, TransactionCommand,
     TransactionKey, TransactionState, TransactionTimers, Transactions, replaced_producer,
 };
 use crate::error::{Reason, unless};
@@ -130,6 +130,120 @@ impl Work for LocalTransactions {
         if let Err(error) = self.maintain(&broker, now) {
             broker.monitor().failed(Activity::Commit, &error);
         }
+    }
+}
+
+/// What a transactional producer in this process needs of its coordinator. All calls may block.
+pub(crate) trait TransactionBackend: Send + Sync {
+    /// As [`Broker::init_transactional_id`].
+    fn init(
+        &self,
+        broker: &Broker,
+        id: &Arc<str>,
+        timeout: Duration,
+        current: Option<ProducerEpoch>,
+    ) -> Result<ProducerEpoch>;
+
+    /// `false` if the producer is known to need [`TransactionBackend::init`] before it goes on.
+    fn is_current(&self, holder: Holder<'_>) -> Result<bool>;
+
+    /// After a refusal of the producer's epoch: whether a successor is to blame, and no timeout.
+    fn is_replaced(&self, holder: Holder<'_>) -> bool;
+
+    /// Adds partitions and offsets to the open transaction, or to a new one. Returns when that is
+    /// durable.
+    fn add(
+        &self,
+        holder: Holder<'_>,
+        partitions: Vec<TopicPartition>,
+        commits: Vec<Commit>,
+    ) -> Result<()>;
+
+    /// The condition for the batches of the open transaction in a partition that was added.
+    fn condition(&self, holder: Holder<'_>, partition: &TopicPartition) -> Result<Condition>;
+
+    /// Commits the open transaction. Only an error with a reason says that it was refused.
+    fn commit(&self, holder: Holder<'_>) -> Result<()>;
+}
+
+/// A producer that was given a transactional id.
+#[derive(Clone, Copy)]
+pub(crate) struct Holder<'a> {
+    pub(crate) broker: &'a Broker,
+    pub(crate) id: &'a Arc<str>,
+    pub(crate) producer: ProducerEpoch,
+}
+
+/// The transactions of the coordinator in this process.
+pub(super) struct OwnTransactions;
+
+impl TransactionBackend for OwnTransactions {
+    fn init(
+        &self,
+        broker: &Broker,
+        id: &Arc<str>,
+        timeout: Duration,
+        current: Option<ProducerEpoch>,
+    ) -> Result<ProducerEpoch> {
+        block_on(broker.init_transactional_id(id, timeout, Origin::Broker, current, None))
+    }
+
+    fn is_current(&self, holder: Holder<'_>) -> Result<bool> {
+        holder.broker.read_transactions(|all| {
+            let known = all
+                .get(holder.id)
+                .filter(|it| it.producer == holder.producer);
+            known.is_some_and(|it| !it.needs_new_producer_id())
+        })
+    }
+
+    fn is_replaced(&self, holder: Holder<'_>) -> bool {
+        let is_replaced = holder.broker.read_transactions(|all| {
+            all.get(holder.id)
+                .is_some_and(|it| !it.yields_to(Some(holder.producer)))
+        });
+        is_replaced.unwrap_or(false)
+    }
+
+    fn add(
+        &self,
+        holder: Holder<'_>,
+        partitions: Vec<TopicPartition>,
+        commits: Vec<Commit>,
+    ) -> Result<()> {
+        let Holder {
+            broker,
+            id,
+            producer,
+        } = holder;
+        let change = |action| block_on(broker.change_transaction(id, action, None));
+        // The last transaction may be committed, and still lack a marker.
+        block_on(broker.finish_transaction(id))?;
+        change(TransactionAction::AddPartitions(producer, partitions))?;
+        for commit in commits {
+            change(TransactionAction::AddOffsets(producer, commit))?;
+        }
+        // Otherwise a power cut could leave records of a transaction that nobody knows, or ends.
+        broker.sync_transaction(id)
+    }
+
+    fn condition(&self, holder: Holder<'_>, partition: &TopicPartition) -> Result<Condition> {
+        let find = |all: &Transactions| all.number_for(holder.id, holder.producer, partition);
+        holder
+            .broker
+            .read_transactions(find)?
+            .map(Condition::InTransaction)
+    }
+
+    fn commit(
+        &self,
+        Holder {
+            broker,
+            id,
+            producer,
+        }: Holder<'_>,
+    ) -> Result<()> {
+        block_on(broker.end_transaction(id, producer, Outcome::Committed, None))
     }
 }
 

@@ -4,9 +4,9 @@
 use super::options::{ConsumerOptions, Reset, StartAt};
 use super::read_ahead::fetch_bytes_max;
 use super::unfinished::Unfinished;
+use crate::broker::{GroupBackend, Membership};
 use crate::coordinator::Ownership;
 use crate::error::unless;
-use crate::group::{Group, Member};
 use crate::log::{OffsetQuery, Offsets};
 use crate::partition::{Partition, Reader};
 use crate::receipt::{Durability, Receipt};
@@ -90,7 +90,7 @@ impl Assigned {
     }
 
     /// What the group has committed, unless it lies before the log or behind the position.
-    pub(super) fn good_commit(&self, group: &Group) -> Option<u64> {
+    pub(super) fn good_commit(&self, group: &dyn GroupBackend) -> Option<u64> {
         let offset = group.committed(&self.partition, self.topic_id)?.offset;
         (self.log.as_ref()?.known_offsets().start..=self.position)
             .contains(&offset)
@@ -144,7 +144,7 @@ impl Assigned {
     pub(super) fn open(
         &mut self,
         options: &ConsumerOptions,
-        group: Option<&Arc<Group>>,
+        group: Option<&dyn GroupBackend>,
         partition_count: usize,
     ) -> Result<()> {
         if self.log.is_some() {
@@ -154,8 +154,7 @@ impl Assigned {
         let topic = options.broker.find_topic(&self.partition.topic)?;
         if let (None, Some(group)) = (self.start, group) {
             // If the last owner's transaction is committed, this consumer has to begin behind it.
-            let (broker, waker) = (&options.broker, self.signal.clone().into());
-            if !broker.poll_stable_offset(&group.name, &self.partition, &waker)? {
+            if !group.poll_stable_offset(&self.partition, &self.signal.clone().into())? {
                 self.is_idle = true;
                 return Ok(());
             }
@@ -398,11 +397,11 @@ pub(super) struct Sleeper {
     /// Set by each wake-up, also if nobody waits. A stream looks at it before each record.
     pub(super) was_woken: AtomicBool,
     /// Set if the consumer is a member of a group.
-    pub(super) member: OnceLock<Weak<Member>>,
+    pub(super) member: OnceLock<Weak<dyn Membership>>,
 }
 
 impl Sleeper {
-    fn member(&self) -> Option<Arc<Member>> {
+    fn member(&self) -> Option<Arc<dyn Membership>> {
         self.member.get()?.upgrade()
     }
 
@@ -416,7 +415,7 @@ impl Sleeper {
         self.waker.lock().as_ref()?;
         let take = || self.waker.lock().take();
         match self.member() {
-            Some(member) => member.stop_waiting(take),
+            Some(member) => member.stop_waiting(&take),
             None => take(),
         }
     }

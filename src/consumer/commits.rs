@@ -8,8 +8,9 @@
 use super::Consumer;
 use super::assigned::{Assigned, truncated_since_commit};
 use super::options::StartAt;
+use crate::broker::GroupBackend;
 use crate::coordinator::{Commit, CommitEntry, CommitKind, Committed, CommittedOffset, deleted};
-use crate::group::{Accepted, Group, LogRecords, PendingCommit};
+use crate::group::{Accepted, LogRecords, PendingCommit};
 use crate::health::Activity;
 use crate::receipt::{Appended, Receipt, RefusedCommit};
 use crate::record::{RecordRef, TopicPartition};
@@ -145,7 +146,7 @@ impl Consumer {
         let entries = commit.entries.clone();
         // Threads may share the consumer. The lock keeps `last` in the order of the commits.
         let mut last = self.commits.last.lock();
-        let accepted = self.group()?.commit(commit, records)?;
+        let accepted = self.group()?.clone().commit(commit, records)?;
         if let Accepted::InFlight(pending) = &accepted {
             for entry in entries {
                 last.insert(entry.partition, (entry.committed, pending.clone()));
@@ -193,17 +194,15 @@ impl Consumer {
             // Otherwise the offsets would count in this process, and could never be stored.
             self.options.broker.check_writable()?;
         }
-        if let Some(member) = self.member.as_ref().filter(|_| kind != CommitKind::Start) {
-            let owned = entries.iter();
-            let owned = owned.filter_map(|entry| Some((&entry.partition, entry.ownership?)));
-            member.ensure_not_lost_while_late(owned)?;
-        }
         let commit = Commit {
-            group: group.name.clone(),
+            group: group.name().clone(),
             member: self.member.as_ref().map(|member| member.id()),
             kind,
             entries,
         };
+        if let Some(member) = self.member.as_ref().filter(|_| kind != CommitKind::Start) {
+            member.ensure_not_lost_while_late(&commit)?;
+        }
         Ok((commit, records))
     }
 
@@ -331,7 +330,7 @@ impl Consumer {
         };
         for assigned in &mut self.partitions {
             // After a reset, the offset that the group has committed may still be good.
-            assigned.committed = assigned.committed.or_else(|| assigned.good_commit(&group));
+            assigned.committed = assigned.committed.or_else(|| assigned.good_commit(&*group));
         }
         // Commit the durable end first. If a failed sync loses the records before the start, the
         // commit of the start is lost with them, and the group resumes from the durable end.
@@ -391,7 +390,7 @@ impl Consumer {
             self.forget_lost_commits();
         }
         self.collect_outcomes();
-        self.commit_start_again(&group);
+        self.commit_start_again(&*group);
     }
 
     /// Removes the consumer's own commits that are done, and notes what their failures call for.
@@ -419,7 +418,7 @@ impl Consumer {
     }
 
     /// Commits the start of the group again, if the cluster has not taken it.
-    fn commit_start_again(&mut self, group: &Group) {
+    fn commit_start_again(&mut self, group: &dyn GroupBackend) {
         if !self.commits.is_start_lost {
             return;
         }
@@ -481,7 +480,7 @@ impl Consumer {
 impl Assigned {
     /// Where this consumer has begun, if the group has no offset in the log. Any other offset is
     /// from the program, and has to stay.
-    fn lacking_start(&self, group: &Group) -> Option<(TopicPartition, CommittedOffset)> {
+    fn lacking_start(&self, group: &dyn GroupBackend) -> Option<(TopicPartition, CommittedOffset)> {
         let (log_start, start) = (self.log.as_ref()?.known_offsets().start, self.committed?);
         group
             .committed(&self.partition, self.topic_id)

@@ -14,8 +14,9 @@ pub use delivery::Delivery;
 pub use options::{ConsumerOptions, Rebalance, Reset, StartAt};
 pub use stream::RecordStream;
 
+use crate::broker::{GroupBackend, Membership};
 use crate::coordinator::{CommittedOffset, Ownership};
-use crate::group::{Assignment, Group, Member};
+use crate::group::{Assignment, lost_while_late};
 use crate::partition::Partition;
 use crate::receipt::Receipt;
 use crate::record::{Records, TopicPartition};
@@ -71,9 +72,9 @@ use std::time::Duration;
 /// There is no order between partitions. A poll may return records that were deleted a moment ago.
 pub struct Consumer {
     options: ConsumerOptions,
-    group: Option<Arc<Group>>,
+    group: Option<Arc<dyn GroupBackend>>,
     /// `None` if the partitions were assigned by hand.
-    member: Option<Arc<Member>>,
+    member: Option<Arc<dyn Membership>>,
     /// In order.
     partitions: Vec<Assigned>,
     /// The place in `partitions` where the next poll begins.
@@ -308,7 +309,9 @@ impl Consumer {
                 Err(error) => {
                     self.next = index + 1;
                     self.options.broker.check()?;
-                    let is_deleted = error.kind() == ErrorKind::Closed;
+                    // While the broker is closing, a route fails before its partition is closed.
+                    let is_deleted = error.kind() == ErrorKind::Closed
+                        && assigned.log.as_ref().is_none_or(Partition::is_closed);
                     return Err(if is_deleted {
                         error.restate(ErrorKind::NotFound, error.to_string())
                     } else {
@@ -346,7 +349,7 @@ impl Consumer {
     fn open_late(&mut self, index: usize) -> Result<()> {
         let count = self.partitions.len();
         let assigned = &mut self.partitions[index];
-        assigned.open(&self.options, self.group.as_ref(), count)?;
+        assigned.open(&self.options, self.group.as_deref(), count)?;
         if assigned.log.is_none() || !std::mem::take(&mut assigned.is_unannounced) {
             return Ok(());
         }
@@ -365,7 +368,7 @@ impl Consumer {
             })?;
             let member = self.member.clone().expect("only a member gets assignments");
             // The partitions are lost, whatever happens next.
-            result = result.and(self.lose_unowned(&member, &assignment));
+            result = result.and(self.lose_unowned(&assignment));
             if let Some(rule @ Subscription::Matching(_)) = self.options.subscription.clone() {
                 // After an error, the next poll has to get the assignment again.
                 let is_new = self.set_subscription(rule);
@@ -395,7 +398,7 @@ impl Consumer {
     /// # Errors
     /// `Fenced` if the member was late, and has lost work that it would have committed
     /// automatically. Otherwise the program would not hear that this work will be done again.
-    fn lose_unowned(&mut self, member: &Member, assignment: &Assignment) -> Result<()> {
+    fn lose_unowned(&mut self, assignment: &Assignment) -> Result<()> {
         let lost = self.lose(|assigned| {
             let owned = assigned.owner.map(|it| (assigned.partition.clone(), it));
             owned.is_some_and(|owned| assignment.owned.binary_search(&owned).is_err())
@@ -403,7 +406,8 @@ impl Consumer {
         let unfinished = lost.iter().find(|assigned| assigned.is_behind());
         match unfinished.zip(assignment.late_by) {
             Some((assigned, late_by)) if self.options.auto_commit_every.is_some() => {
-                Err(member.lost_while_late(&assigned.partition, late_by))
+                let limit = self.options.poll_interval_max;
+                Err(lost_while_late(&assigned.partition, late_by, limit))
             }
             _ => Ok(()),
         }
@@ -459,7 +463,7 @@ impl Consumer {
                     let mut new = Assigned::new(partition, Some(owner), &self.sleeper);
                     // If it cannot be opened now, the poll that reads it tries again. But by then,
                     // the log may have a later end.
-                    let error = new.open(&self.options, self.group.as_ref(), count).err();
+                    let error = new.open(&self.options, self.group.as_deref(), count).err();
                     // It waits for a leader or a transaction. A process has its own positions, and
                     // never reads with this consumer.
                     new.is_unannounced =
@@ -645,9 +649,7 @@ impl Consumer {
     ) -> Result<Option<CommittedOffset>> {
         let (group, partition) = (self.group()?, partition.into());
         let topic_id = self.options.broker.find_topic(&partition.topic)?.id();
-        // If this broker only reads, the writer may have committed more.
-        self.options.broker.loaded_groups()?;
-        Ok(group.committed(&partition, topic_id))
+        group.fetch_committed(&partition, topic_id)
     }
 
     /// Whether the group's offsets had expired when this consumer was built, or have since.
@@ -665,8 +667,9 @@ impl Consumer {
     #[doc = example!(end)]
     pub fn offsets_have_expired(&self) -> bool {
         // In a forked child, nobody would release the lock of the offsets.
-        let has_expired =
-            |group: &Arc<Group>| self.options.broker.check_process().is_ok() && group.has_expired();
+        let has_expired = |group: &Arc<dyn GroupBackend>| {
+            self.options.broker.check_process().is_ok() && group.has_expired()
+        };
         self.found_expired || self.group.as_ref().is_some_and(has_expired)
     }
 
@@ -792,11 +795,11 @@ impl Consumer {
         };
         let committed = self.give_up(&self.assignment()).and(lost);
         // Leave first, so that the log also says since when the group has been empty.
-        self.member.iter().for_each(Member::leave);
+        self.member.iter().for_each(|member| member.leave());
         committed.and(self.wait_for_commits())
     }
 
-    fn group(&self) -> Result<&Arc<Group>> {
+    fn group(&self) -> Result<&Arc<dyn GroupBackend>> {
         let no_group = || {
             error!(
                 InvalidInput,
@@ -827,7 +830,7 @@ impl Drop for Consumer {
     fn drop(&mut self) {
         // In a forked child, nobody would release the lock of the group.
         if self.options.broker.check().is_ok() {
-            self.member.iter().for_each(Member::leave);
+            self.member.iter().for_each(|member| member.leave());
             self.options
                 .broker
                 .closed()

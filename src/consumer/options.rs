@@ -5,7 +5,7 @@ use super::assigned::{Assigned, Signal, Sleeper};
 use crate::broker::Broker;
 use crate::coordinator;
 use crate::error::unless;
-use crate::group::{Assignor, Member, MemberOptions};
+use crate::group::{Assignor, MemberOptions};
 use crate::receipt::Durability;
 use crate::record::{Isolation, Timestamp, TopicPartition};
 use crate::{Error, ErrorKind, Result};
@@ -628,8 +628,11 @@ impl ConsumerOptions {
         let group = self
             .group
             .as_ref()
-            .map(|name| self.broker.loaded_groups()?.group(name))
+            .map(|name| self.broker.open_group(name))
             .transpose()?;
+        if let Some(group) = &group {
+            group.load_offsets(&self.assigned)?;
+        }
         let found_expired = group.as_ref().is_some_and(|group| group.has_expired());
         if found_expired {
             tracing::warn!(group = self.group.as_deref(), start_at = ?self.start_at, "the offsets of the group have expired, so its consumer begins anew");
@@ -655,13 +658,13 @@ impl ConsumerOptions {
         let count = consumer.options.assigned.len();
         for partition in std::mem::take(&mut consumer.options.assigned) {
             let mut assigned = Assigned::new(partition, None, &consumer.sleeper);
-            assigned.open(&consumer.options, consumer.group.as_ref(), count)?;
+            assigned.open(&consumer.options, consumer.group.as_deref(), count)?;
             consumer.partitions.push(assigned);
         }
         for assigned in &mut consumer.partitions {
             // A consumer that begins at the end has to get all records that are sent from now on.
             assigned.wait_for_lookup();
-            assigned.open(&consumer.options, consumer.group.as_ref(), count)?;
+            assigned.open(&consumer.options, consumer.group.as_deref(), count)?;
         }
         let options = &consumer.options;
         if let Some((group, subscription)) =
@@ -680,7 +683,7 @@ impl ConsumerOptions {
                 session_timeout: options.session_timeout,
                 waker: consumer.sleeper.clone().into(),
             };
-            let member = Member::join(group, options)?;
+            let member = group.clone().join(options)?;
             let _ = consumer.sleeper.member.set(Arc::downgrade(&member));
             consumer.member = Some(member);
         }
@@ -747,7 +750,7 @@ impl Subscription {
     fn topics(&self, broker: &Broker) -> Result<BTreeSet<Arc<str>>> {
         // The group would take a topic that cannot be read now for a missing one, and the program
         // would get no error.
-        let check = |name: &str| unless(ErrorKind::NotFound, broker.topic(name)).map(drop);
+        let check = |name: &str| unless(ErrorKind::NotFound, broker.known_topic(name)).map(drop);
         match self {
             Self::Names(names) => names
                 .iter()

@@ -293,7 +293,7 @@ pub(crate) struct PendingCommit {
 }
 
 impl PendingCommit {
-    fn new(health: Arc<Monitor>, is_start: bool) -> Arc<Self> {
+    pub(crate) fn new(health: Arc<Monitor>, is_start: bool) -> Arc<Self> {
         Arc::new(Self {
             result: OnceLock::new(),
             has_result: Watermark::default(),

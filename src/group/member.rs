@@ -435,21 +435,10 @@ impl Member {
             let owned = self.ensure_owner(&state.id, partition, ownership);
             if owned.is_err_and(|error| error.kind() == ErrorKind::Fenced) {
                 let late_by = self.now().saturating_sub(state.timer.since);
-                return Err(self.lost_while_late(partition, late_by));
+                return Err(lost_while_late(partition, late_by, self.poll_interval_max));
             }
         }
         Ok(())
-    }
-
-    /// The error for work on a partition that has gone to another member.
-    pub(crate) fn lost_while_late(&self, partition: &TopicPartition, late_by: Duration) -> Error {
-        error!(
-            Fenced,
-            "{partition} belongs to another member of the group now, because this one did not \
-             poll for {late_by:.1?}. The limit is {:.1?}: raise `poll_interval_max`, or lower \
-             `poll_records_max` to get less work from each poll",
-            self.poll_interval_max
-        )
     }
 
     /// Notes that the consumer waits for records. It cannot be late until it is woken.
@@ -516,6 +505,20 @@ impl Member {
         // After an error, the broker has left its cluster, which disconnects the member.
         let _ = self.submit(state, Action::Leave);
     }
+}
+
+/// The error for work on a partition that has gone to another member.
+pub(crate) fn lost_while_late(
+    partition: &TopicPartition,
+    late_by: Duration,
+    poll_interval_max: Duration,
+) -> Error {
+    error!(
+        Fenced,
+        "{partition} belongs to another member of the group now, because this one did not poll for \
+         {late_by:.1?}. The limit is {poll_interval_max:.1?}: raise `poll_interval_max`, or lower \
+         `poll_records_max` to get less work from each poll"
+    )
 }
 
 impl State {

@@ -30,7 +30,7 @@ mod transactions;
 pub use assign::Assignor;
 pub use description::{GroupDescription, GroupPartition, GroupState, MemberDescription};
 pub(crate) use local::{Accepted, Group, PendingCommit};
-pub(crate) use member::{Assignment, Member, MemberOptions};
+pub(crate) use member::{Assignment, Member, MemberOptions, lost_while_late};
 pub(crate) use store::{LogRecords, OFFSETS_TOPIC};
 
 use crate::coordinator::{

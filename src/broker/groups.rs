@@ -1,0 +1,214 @@
+//! What a consumer needs of its group, wherever the coordinator runs.
+//!
+//! The implementations here use the coordinator in this process. Those of `client` send requests.
+
+use super::Broker;
+use crate::Result;
+use crate::coordinator::{Commit, Committed, CommittedOffset, MemberId, Ownership, Subscription};
+use crate::group::{Accepted, Assignment, Group, LogRecords, Member, MemberOptions};
+use crate::record::TopicPartition;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::Waker;
+
+/// A group, as one consumer uses it. Only the methods that say so may wait for the network.
+pub(crate) trait GroupBackend: Send + Sync {
+    fn name(&self) -> &Arc<str>;
+
+    /// As [`Member::join`].
+    fn join(self: Arc<Self>, options: MemberOptions) -> Result<Arc<dyn Membership>>;
+
+    /// Blocks until the offsets of these partitions are known, unless a transaction has them.
+    fn load_offsets(&self, partitions: &[TopicPartition]) -> Result<()>;
+
+    /// Whether the offset of a partition is known, and no unfinished transaction has it. Otherwise
+    /// `waker` is called when it is worth asking again.
+    fn poll_stable_offset(&self, partition: &TopicPartition, waker: &Waker) -> Result<bool>;
+
+    /// The last known commit for one of the consumer's partitions. `topic_id` is that of the
+    /// present topic.
+    fn last_commit(&self, partition: &TopicPartition, topic_id: u128) -> Option<Committed>;
+
+    /// The offset of [`GroupBackend::last_commit`].
+    fn committed(&self, partition: &TopicPartition, topic_id: u128) -> Option<CommittedOffset> {
+        Some(self.last_commit(partition, topic_id)?.offset)
+    }
+
+    /// Finds out what the group has committed for any partition by now. This may block.
+    fn fetch_committed(
+        &self,
+        partition: &TopicPartition,
+        topic_id: u128,
+    ) -> Result<Option<CommittedOffset>>;
+
+    /// As [`Group::commit`].
+    fn commit(
+        self: Arc<Self>,
+        commit: Commit,
+        records: BTreeMap<TopicPartition, LogRecords>,
+    ) -> Result<Accepted>;
+
+    /// Blocks until all commits that count are durable, and a member that has left is gone.
+    fn flush(&self) -> Result<()>;
+
+    /// As [`Group::has_unstored_commit`].
+    fn has_unstored_commit(&self) -> bool;
+
+    /// Notes that a consumer without membership still relies on the offsets of the group.
+    fn renew(&self);
+
+    /// As [`Group::has_expired`].
+    fn has_expired(&self) -> bool;
+}
+
+/// A consumer's membership in its group. [`Member`] describes the methods. None of them waits for
+/// the network.
+pub(crate) trait Membership: Send + Sync {
+    fn id(&self) -> MemberId;
+
+    fn poll(&self) -> Result<Option<Assignment>>;
+
+    fn repeat_news(&self);
+
+    fn subscribe(&self, subscription: Subscription) -> Result<bool>;
+
+    fn release(&self, partitions: Vec<(TopicPartition, Ownership)>);
+
+    fn is_deleted(&self, partition: &TopicPartition, ownership: Ownership) -> bool;
+
+    fn ensure_not_lost_while_late(&self, commit: &Commit) -> Result<()>;
+
+    fn wait(&self);
+
+    fn stop_waiting(&self, take_waker: &dyn Fn() -> Option<Waker>) -> Option<Waker>;
+
+    fn leave(&self);
+}
+
+/// A group whose coordinator is in this process.
+pub(super) struct OwnGroup {
+    broker: Broker,
+    group: Arc<Group>,
+}
+
+impl OwnGroup {
+    pub(super) fn open(broker: &Broker, name: &str) -> Result<Arc<dyn GroupBackend>> {
+        Ok(Arc::new(Self {
+            group: broker.loaded_groups()?.group(name)?,
+            broker: broker.clone(),
+        }))
+    }
+}
+
+impl GroupBackend for OwnGroup {
+    fn name(&self) -> &Arc<str> {
+        &self.group.name
+    }
+
+    fn join(self: Arc<Self>, options: MemberOptions) -> Result<Arc<dyn Membership>> {
+        Ok(Arc::new(Member::join(&self.group, options)?))
+    }
+
+    fn load_offsets(&self, _: &[TopicPartition]) -> Result<()> {
+        // All offsets were loaded when the group was opened.
+        Ok(())
+    }
+
+    fn poll_stable_offset(&self, partition: &TopicPartition, waker: &Waker) -> Result<bool> {
+        self.broker
+            .poll_stable_offset(self.name(), partition, waker)
+    }
+
+    fn last_commit(&self, partition: &TopicPartition, topic_id: u128) -> Option<Committed> {
+        self.group.last_commit(partition, topic_id)
+    }
+
+    fn fetch_committed(
+        &self,
+        partition: &TopicPartition,
+        topic_id: u128,
+    ) -> Result<Option<CommittedOffset>> {
+        // If this broker only reads, the writer may have committed more.
+        self.broker.loaded_groups()?;
+        Ok(self.group.committed(partition, topic_id))
+    }
+
+    fn commit(
+        self: Arc<Self>,
+        commit: Commit,
+        records: BTreeMap<TopicPartition, LogRecords>,
+    ) -> Result<Accepted> {
+        self.group.commit(commit, records)
+    }
+
+    fn flush(&self) -> Result<()> {
+        self.group.flush()
+    }
+
+    fn has_unstored_commit(&self) -> bool {
+        self.group.has_unstored_commit()
+    }
+
+    fn renew(&self) {
+        self.group.renew();
+    }
+
+    fn has_expired(&self) -> bool {
+        self.group.has_expired()
+    }
+}
+
+/// Implemented for the `Arc`, because a member hands itself to its timer and to the cluster.
+impl Membership for Arc<Member> {
+    fn id(&self) -> MemberId {
+        Member::id(self)
+    }
+
+    fn poll(&self) -> Result<Option<Assignment>> {
+        Member::poll(self)
+    }
+
+    fn repeat_news(&self) {
+        Member::repeat_news(self);
+    }
+
+    fn subscribe(&self, subscription: Subscription) -> Result<bool> {
+        Member::subscribe(self, subscription)
+    }
+
+    fn release(&self, partitions: Vec<(TopicPartition, Ownership)>) {
+        Member::release(self, partitions);
+    }
+
+    fn is_deleted(&self, partition: &TopicPartition, ownership: Ownership) -> bool {
+        Member::is_deleted(self, partition, ownership)
+    }
+
+    fn ensure_not_lost_while_late(&self, commit: &Commit) -> Result<()> {
+        let entries = commit.entries.iter();
+        let owned = entries.filter_map(|entry| Some((&entry.partition, entry.ownership?)));
+        Member::ensure_not_lost_while_late(self, owned)
+    }
+
+    fn wait(&self) {
+        Member::wait(self);
+    }
+
+    fn stop_waiting(&self, take_waker: &dyn Fn() -> Option<Waker>) -> Option<Waker> {
+        Member::stop_waiting(self, take_waker)
+    }
+
+    fn leave(&self) {
+        Member::leave(self);
+    }
+}
+
+impl Broker {
+    /// Opens a group for a new consumer.
+    ///
+    /// # Errors
+    /// `InvalidInput` if no group can have this name. Otherwise as [`Broker::groups`].
+    pub(crate) fn open_group(&self, name: &str) -> Result<Arc<dyn GroupBackend>> {
+        self.backend().open_group(self, name)
+    }
+}
