@@ -15,19 +15,25 @@
 mod backend;
 mod groups;
 mod journal;
+#[cfg(feature = "client")]
+mod remote;
 mod replicated;
 mod retention;
 mod safeguards;
 mod transaction_log;
 mod transactions;
 
+#[cfg(any(feature = "cluster", feature = "client"))]
+pub(crate) use backend::Alteration;
 #[cfg(feature = "cluster")]
-pub(crate) use backend::{Alteration, Leadership};
+pub(crate) use backend::Leadership;
 pub(crate) use backend::{Backend, Leaders};
 pub(crate) use groups::{GroupBackend, Membership};
-pub(crate) use replicated::Peers;
 #[cfg(feature = "cluster")]
-pub(crate) use replicated::{CLUSTER_DIRECTORY, WeakBroker};
+pub(crate) use replicated::CLUSTER_DIRECTORY;
+pub(crate) use replicated::Peers;
+#[cfg(any(feature = "cluster", feature = "client"))]
+pub(crate) use replicated::WeakBroker;
 #[cfg(feature = "cluster")]
 pub(crate) use transaction_log::read_transactions;
 pub(crate) use transaction_log::{TRANSACTIONS_TOPIC, decode_transaction};
@@ -325,29 +331,7 @@ impl BrokerOptions {
             self.shared.cleanup = Cleanup::External;
         }
         let shared = Shared::start(self.shared, lock)?;
-        let retention = self.offsets_retention.unwrap_or(Duration::MAX);
-        let inner = Arc::new_cyclic(|this| Inner {
-            sweep: Sweep::new(this.clone()),
-            transactions: LocalTransactions::new(this.clone()),
-            directory,
-            groups: Groups::new(
-                this.clone(),
-                shared.timer.clone(),
-                shared.schedule.clone(),
-                retention,
-            ),
-            shared,
-            backend: OnceLock::new(),
-            viewed_cluster: OnceLock::new(),
-            topics: Mutex::default(),
-            topology: Topology::default(),
-            released: Condvar::new(),
-            topics_left: AtomicUsize::new(0),
-            new_names: NewNames::default(),
-            has_unsure_topic: AtomicBool::new(false),
-            is_retry_due: AtomicBool::new(false),
-            closed: Watermark::default(),
-        });
+        let inner = Inner::new(directory, shared, self.offsets_retention);
         let broker = Broker { inner };
         // In a cluster, the log of a shard does the same for its partitions.
         if self.peers.is_none() {
@@ -461,6 +445,38 @@ struct Inner {
     topology: Topology,
     /// 1 when the broker is closed. Changed under the lock of `topics`.
     closed: Watermark,
+}
+
+impl Inner {
+    fn new(
+        directory: Arc<dyn Directory>,
+        shared: Arc<Shared>,
+        offsets_retention: Option<Duration>,
+    ) -> Arc<Self> {
+        let retention = offsets_retention.unwrap_or(Duration::MAX);
+        Arc::new_cyclic(|this| Self {
+            sweep: Sweep::new(this.clone()),
+            transactions: LocalTransactions::new(this.clone()),
+            directory,
+            groups: Groups::new(
+                this.clone(),
+                shared.timer.clone(),
+                shared.schedule.clone(),
+                retention,
+            ),
+            shared,
+            backend: OnceLock::new(),
+            viewed_cluster: OnceLock::new(),
+            topics: Mutex::default(),
+            topology: Topology::default(),
+            released: Condvar::new(),
+            topics_left: AtomicUsize::new(0),
+            new_names: NewNames::default(),
+            has_unsure_topic: AtomicBool::new(false),
+            is_retry_due: AtomicBool::new(false),
+            closed: Watermark::default(),
+        })
+    }
 }
 
 /// Lets the groups look for their topics again.
@@ -966,6 +982,10 @@ impl Broker {
     /// With [`Maintenance::Manual`], call it from time to time. As with the background threads,
     /// work that fails is retried later, and shows in [`health`](Self::health) and in a `tracing`
     /// event.
+    ///
+    /// A broker of `Broker::connect` needs no such call. There it refreshes the topics, sends the
+    /// heartbeats of members, and blocks until the fetches of consumers have all records that were
+    /// stored before. So a test need not sleep.
     ///
     #[doc = example!(topic)]
     /// let producer = broker.producer().linger(Duration::from_millis(5)).build()?;

@@ -168,6 +168,8 @@ pub enum ErrorKind {
     Locked,
     /// The directory was opened for reading, or the file system refuses writes.
     ReadOnly,
+    /// A connected broker has refused the login or the call, or its certificate is not trusted.
+    PermissionDenied,
     /// The disk is full, or the limit of `disk_bytes_max` is reached.
     ///
     /// Everything that is stored stays readable.
@@ -396,7 +398,7 @@ impl fmt::Debug for Error {
 }
 
 /// The kinds that the standard library has as well. The first one that fits counts.
-const KINDS: [(ErrorKind, io::ErrorKind); 14] = [
+const KINDS: [(ErrorKind, io::ErrorKind); 15] = [
     (ErrorKind::NotFound, io::ErrorKind::NotFound),
     (ErrorKind::NotFound, io::ErrorKind::NotADirectory),
     (ErrorKind::AlreadyExists, io::ErrorKind::AlreadyExists),
@@ -410,6 +412,7 @@ const KINDS: [(ErrorKind, io::ErrorKind); 14] = [
     (ErrorKind::NoSpace, io::ErrorKind::FileTooLarge),
     (ErrorKind::ReadOnly, io::ErrorKind::ReadOnlyFilesystem),
     (ErrorKind::ReadOnly, io::ErrorKind::PermissionDenied),
+    (ErrorKind::PermissionDenied, io::ErrorKind::PermissionDenied),
     (ErrorKind::Unsupported, io::ErrorKind::Unsupported),
 ];
 

@@ -87,6 +87,7 @@
 //! - [`Compression`] (the feature `compression`, or `gzip`, `snappy`, `lz4` and `zstd` alone):
 //!   Kafka's codecs for batches.
 //! - `kafka` (a feature): a server, so that Kafka's clients can use a broker.
+//! - `client` (a feature): `Broker::connect`, the same handles for running brokers or for Kafka.
 //! - `cluster` (a feature): brokers that replicate records, so that one of them can fail.
 //! - [`disk`] and [`Clock`]: the disk and the time, which a test can replace. `open_in_memory`
 //!   needs the feature `sim`.
@@ -97,8 +98,8 @@
 //!
 //! Calls block. Receipts, streams of records, the polls of consumers and `close_async` can be
 //! awaited, with any runtime. A broker has at most two threads of its own, and one more while a
-//! `close_async` runs. With [`Maintenance::Manual`] it has none. In a cluster it has some more. A
-//! program that forks has to open its brokers afterwards.
+//! `close_async` runs. With [`Maintenance::Manual`] it has none. In a cluster or with a connection
+//! it has some more. A program that forks has to open its brokers afterwards.
 //!
 //! # How it is built
 //!
@@ -106,6 +107,7 @@
 //!
 //! ```text
 //!     http                    the web console, and metrics for Prometheus
+//!     kafka  client           Kafka's protocol, as a server and as a client
 //!     cluster                 several brokers that share partitions and their replicas
 //!     backup                  a consistent copy of a running broker
 //!     streams                 functions that are called for each record, with their states
@@ -146,12 +148,14 @@ mod macros;
 mod error;
 
 // Before the modules that use its macros.
-#[cfg(feature = "kafka")]
+#[cfg(any(feature = "kafka", feature = "client"))]
 #[macro_use]
 mod protocol;
 
 mod backup;
 mod broker;
+#[cfg(feature = "client")]
+pub mod client;
 mod clock;
 // Its own tests need a simulated runtime.
 #[cfg(feature = "cluster")]

@@ -134,6 +134,13 @@ macro_rules! given {
         # let broker = Broker::options().cluster(Cluster::tcp(1, &address)).open_in_memory()?;\n\
         // A cluster has one broker, with the number 1, which listens at `address`.\n"
     )};
+    // Examples of the client are skipped without the server.
+    (server) => { "\
+        # #[cfg(feature = \"kafka\")] let served = Broker::options().open_in_memory()?;\n\
+        # #[cfg(feature = \"kafka\")] let server = kafka::KafkaServer::bind(&served, \"127.0.0.1:0\")?;\n\
+        # #[cfg(feature = \"kafka\")] let address = server.address().to_string();\n\
+        # #[cfg(not(feature = \"kafka\"))] let address: String = return Ok(());\n"
+    };
     // The texts of the certificates that the tests use.
     (certificates) => { "\
         # use annals::cluster::*;\n\

@@ -181,6 +181,20 @@ impl Topic {
         ))
     }
 
+    /// A topic of brokers in other processes. It never uses `directory`.
+    #[cfg(feature = "client")]
+    pub(crate) fn remote(
+        name: &str,
+        id: u128,
+        directory: Arc<dyn Directory>,
+        options: TopicOptions,
+        shared: &Arc<Shared>,
+    ) -> Self {
+        let topic = Self::new(name, id, directory, options, shared);
+        topic.inner.has_synced_names.store(true, Ordering::Release);
+        topic
+    }
+
     fn new(
         name: &str,
         id: u128,
@@ -500,14 +514,9 @@ impl Topic {
         // If this topic was deleted, the directory may belong to a new one with the same name.
         self.check()?;
         let old = self.options();
-        let (old, new) = (old.partitions, change(old)?);
-        if new.partitions < old {
-            let error = error!(
-                InvalidInput,
-                "topic {} has {old} partitions: none can be taken away", inner.name
-            );
-            return Err(error.because(Reason::InvalidPartitions));
-        }
+        let new = change(old)?;
+        self.ensure_no_partition_is_removed(old, new)?;
+        let old = old.partitions;
         if new.partitions > old {
             create_partitions(&*inner.directory, old..new.partitions)?;
             // Synced before the settings, so that they never name a partition that a power cut has
@@ -529,8 +538,24 @@ impl Topic {
         synced
     }
 
-    /// Changes the settings, and lets the partitions use them.
-    fn set_options(&self, options: TopicOptions) {
+    pub(crate) fn ensure_no_partition_is_removed(
+        &self,
+        old: TopicOptions,
+        new: TopicOptions,
+    ) -> Result<()> {
+        let (name, count) = (self.name(), old.partitions);
+        if new.partitions < count {
+            let error = error!(
+                InvalidInput,
+                "topic {name} has {count} partitions: none can be taken away"
+            );
+            return Err(error.because(Reason::InvalidPartitions));
+        }
+        Ok(())
+    }
+
+    /// Changes the settings in memory, and lets the partitions use them.
+    pub(crate) fn set_options(&self, options: TopicOptions) {
         *self.inner.options.lock() = options;
         let logs = self.open_logs().into_iter().map(Partition::local);
         for partition in logs.chain(self.routed_partitions()) {
@@ -592,8 +617,8 @@ impl Topic {
             .fold(unreported, Result::and)
     }
 
-    /// Lets all handles fail, because the broker has left its cluster. This does not wait for the
-    /// disk.
+    /// Lets all handles fail, because the broker has left its cluster, or because other brokers
+    /// have deleted the topic. This does not wait for the disk.
     pub(crate) fn disconnect(&self, reason: &Error) {
         for log in self.leave(reason.clone()) {
             log.health.close(reason.clone());

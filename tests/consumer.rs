@@ -1,5 +1,9 @@
 //! What consumers promise: what a poll returns, where reading begins, and how waiting ends.
 
+#[macro_use]
+#[path = "support/connect.rs"]
+mod connect;
+
 #[cfg(unix)] // It sends signals.
 #[path = "consumer/service.rs"]
 mod service;
@@ -15,6 +19,7 @@ use annals::{
     Broker, Consumer, Durability, ErrorKind, Maintenance, Record, Records, Reset, StartAt,
     Timestamp, Topic, TopicOptions,
 };
+use connect::{PollNow, or_connected};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,10 +33,12 @@ const LONG: Duration = Duration::from_secs(60);
 
 /// A broker without threads, so that each run is the same.
 fn manual() -> Broker {
-    Broker::options()
-        .maintenance(Maintenance::Manual)
-        .open_in_memory()
-        .unwrap()
+    let options = Broker::options().maintenance(Maintenance::Manual);
+    or_connected(options.open_in_memory().unwrap())
+}
+
+fn with_threads() -> Broker {
+    or_connected(Broker::options().open_in_memory().unwrap())
 }
 
 fn topic(broker: &Broker, partitions: u32) -> Topic {
@@ -62,7 +69,7 @@ fn seen(records: &Records) -> Vec<(u32, u64)> {
 fn drain(consumer: &mut Consumer) -> Vec<(u32, u64)> {
     let mut all = Vec::new();
     loop {
-        let records = consumer.poll(NOW).unwrap();
+        let records = consumer.poll_now().unwrap();
         if records.is_empty() {
             return all;
         }
@@ -84,12 +91,15 @@ fn a_poll_keeps_its_limits_but_returns_the_first_record_whatever_its_size() {
         .build()
         .unwrap();
     assert_eq!(
-        seen(&consumer.poll(NOW).unwrap()),
+        seen(&consumer.poll_now().unwrap()),
         [(0, 3), (0, 4), (0, 5), (0, 6)]
     );
     assert_eq!(consumer.position(("t", 0)).unwrap(), 7);
-    assert_eq!(seen(&consumer.poll(NOW).unwrap()), [(0, 7), (0, 8), (0, 9)]);
-    assert!(consumer.poll(NOW).unwrap().is_empty());
+    assert_eq!(
+        seen(&consumer.poll_now().unwrap()),
+        [(0, 7), (0, 8), (0, 9)]
+    );
+    assert!(consumer.poll_now().unwrap().is_empty());
 
     let log = topic.partition(0).unwrap();
     let large = vec![7; 10_000];
@@ -105,7 +115,7 @@ fn a_poll_keeps_its_limits_but_returns_the_first_record_whatever_its_size() {
         };
         let mut consumer = options.build().unwrap();
         for offset in 10..13 {
-            assert_eq!(seen(&consumer.poll(NOW).unwrap()), [(0, offset)]);
+            assert_eq!(seen(&consumer.poll_now().unwrap()), [(0, offset)]);
         }
     }
 }
@@ -202,7 +212,7 @@ fn a_paused_partition_rests_and_goes_on_where_it_was() {
     consumer.pause(("t", 0)).unwrap();
     assert_eq!(drain(&mut consumer), [(1, 0), (1, 1)]);
     append(&topic, 0, 2..3);
-    assert!(consumer.poll(NOW).unwrap().is_empty());
+    assert!(consumer.poll_now().unwrap().is_empty());
     assert_eq!(consumer.lag(), [(("t", 0).into(), 3), (("t", 1).into(), 0)]);
     consumer.resume(("t", 0)).unwrap();
     assert_eq!(drain(&mut consumer), [(0, 0), (0, 1), (0, 2)]);
@@ -239,13 +249,13 @@ fn a_position_outside_of_the_log_is_reset_or_an_error() {
     );
     assert_eq!(drain(&mut below(Reset::Latest)), []);
     let mut strict = below(Reset::Error);
-    assert_eq!(strict.poll(NOW).unwrap_err().kind(), ErrorKind::OutOfRange);
+    assert_eq!(strict.poll_now().unwrap_err().kind(), ErrorKind::OutOfRange);
     strict.seek(("t", 0), 5).unwrap();
     assert_eq!(drain(&mut strict)[0], (0, 5));
 
     let beyond = || broker.consumer().assign([("t", 0)]).start_at(11);
     let mut strict = beyond().build().unwrap();
-    assert_eq!(strict.poll(NOW).unwrap_err().kind(), ErrorKind::OutOfRange);
+    assert_eq!(strict.poll_now().unwrap_err().kind(), ErrorKind::OutOfRange);
     assert_eq!(
         drain(&mut beyond().reset_beyond_end(Reset::Earliest).build().unwrap())[0],
         (0, 4)
@@ -351,7 +361,7 @@ fn a_consumer_sees_what_its_level_allows_and_causes_a_sync() {
 // SEMANTICS 40
 #[test]
 fn one_waiter_waits_for_many_partitions_and_no_wake_up_is_lost() {
-    let broker = Broker::options().open_in_memory().unwrap();
+    let broker = with_threads();
     let topic = topic(&broker, 8);
     let assign = |partitions: [u32; 4]| {
         broker
@@ -360,11 +370,12 @@ fn one_waiter_waits_for_many_partitions_and_no_wake_up_is_lost() {
             .build()
             .unwrap()
     };
+    let turn_count = if connect::is_connected() { 50 } else { 2_000 };
     // Two threads answer each other. If a wake-up is lost, both sleep.
     let play = |mut consumer: Consumer, answers: u32, first: bool| {
         let topic = topic.clone();
         std::thread::spawn(move || {
-            for turn in 0..2_000 {
+            for turn in 0..turn_count {
                 if turn > 0 || !first {
                     assert_eq!(
                         consumer.poll(LONG).unwrap().len(),
@@ -401,7 +412,7 @@ fn consumers_that_wait_cost_nothing() {
 }
 
 fn wait_without_cost() {
-    let broker = Broker::options().open_in_memory().unwrap();
+    let broker = with_threads();
     broker
         .create_topic("t", TopicOptions::new().partitions(300))
         .unwrap();
@@ -499,7 +510,7 @@ fn a_member_beside_the_writer_can_leave() {
 
 #[test]
 fn a_wake_up_ends_one_poll() {
-    let broker = Broker::options().open_in_memory().unwrap();
+    let broker = with_threads();
     append(&topic(&broker, 1), 0, 0..1);
     let mut consumer = broker.consumer().assign([("t", 0)]).build().unwrap();
     // Before the poll, twice.
@@ -531,7 +542,7 @@ impl Wake for Calls {
 
 #[test]
 fn a_future_that_is_dropped_loses_no_record() {
-    let broker = Broker::options().open_in_memory().unwrap();
+    let broker = with_threads();
     let topic = topic(&broker, 1);
     let mut consumer = broker.consumer().assign([("t", 0)]).build().unwrap();
     let calls = Arc::new(Calls::default());
@@ -554,7 +565,7 @@ fn a_future_that_is_dropped_loses_no_record() {
 
 #[test]
 fn the_end_of_a_topic_and_of_the_broker_wakes_its_consumers() {
-    let broker = Broker::options().open_in_memory().unwrap();
+    let broker = with_threads();
     topic(&broker, 1);
     broker.create_topic("u", TopicOptions::new()).unwrap();
     let sleep = |mut consumer: Consumer| {
@@ -678,7 +689,7 @@ fn a_large_record_behind_small_ones_waits_for_the_next_poll() -> annals::Result<
     ] {
         let mut consumer = options.assign([("t", 0)]).build()?;
         for offset in 0..3 {
-            assert_eq!(seen(&consumer.poll(NOW)?), [(0, offset)]);
+            assert_eq!(seen(&consumer.poll_now()?), [(0, offset)]);
         }
     }
     Ok(())
@@ -696,7 +707,7 @@ fn headers_count_for_the_limits_of_a_poll() -> annals::Result<()> {
     ] {
         let mut consumer = options.assign([("t", 0)]).build()?;
         for offset in 0..3 {
-            assert_eq!(seen(&consumer.poll(NOW)?), [(0, offset)]);
+            assert_eq!(seen(&consumer.poll_now()?), [(0, offset)]);
         }
     }
     Ok(())
@@ -736,4 +747,18 @@ fn partitions_take_turns_when_not_all_can_be_read_ahead() -> annals::Result<()> 
     (0..PARTITIONS).try_for_each(|number| consumer.resume(("t", number)))?;
     assert_eq!(drain(&mut consumer).len(), 7 * PARTITIONS as usize);
     Ok(())
+}
+
+also_connected! {
+    a_poll_keeps_its_limits_but_returns_the_first_record_whatever_its_size,
+    a_consumer_begins_and_seeks_where_it_is_told,
+    a_paused_partition_rests_and_goes_on_where_it_was,
+    a_position_outside_of_the_log_is_reset_or_an_error,
+    one_waiter_waits_for_many_partitions_and_no_wake_up_is_lost,
+    a_wake_up_ends_one_poll,
+    a_future_that_is_dropped_loses_no_record,
+    the_end_of_a_topic_and_of_the_broker_wakes_its_consumers,
+    options_that_contradict_each_other_are_refused,
+    a_large_record_behind_small_ones_waits_for_the_next_poll,
+    headers_count_for_the_limits_of_a_poll,
 }

@@ -113,10 +113,15 @@ impl Broker {
         Ok(())
     }
 
-    /// Whether the broker is one of several.
+    /// Whether the broker is one of several, or is connected to others.
     #[inline]
     pub(crate) fn is_replicated(&self) -> bool {
-        cfg!(feature = "cluster") && self.inner.backend.get().is_some()
+        cfg!(any(feature = "cluster", feature = "client")) && self.inner.backend.get().is_some()
+    }
+
+    #[cfg(any(feature = "cluster", feature = "client"))]
+    pub(crate) fn downgrade(&self) -> WeakBroker {
+        WeakBroker(Arc::downgrade(&self.inner))
     }
 
     /// Fails if something other than a topic has this name in the directory.
@@ -138,11 +143,11 @@ impl Broker {
 }
 
 /// A broker that may have been dropped.
-#[cfg(feature = "cluster")]
+#[cfg(any(feature = "cluster", feature = "client"))]
 #[derive(Clone, Default)]
 pub(crate) struct WeakBroker(std::sync::Weak<Inner>);
 
-#[cfg(feature = "cluster")]
+#[cfg(any(feature = "cluster", feature = "client"))]
 impl WeakBroker {
     /// # Errors
     /// `Closed` if the broker was dropped.
@@ -168,10 +173,6 @@ impl Drop for Inner {
 /// For the node. After a restart, it may apply the same change of a topic again.
 #[cfg(feature = "cluster")]
 impl Broker {
-    pub(crate) fn downgrade(&self) -> WeakBroker {
-        WeakBroker(Arc::downgrade(&self.inner))
-    }
-
     /// Lets all changes go through the cluster from now on.
     pub(crate) fn replicate(
         &self,

@@ -254,6 +254,14 @@ pub(crate) struct Host {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Ownership(pub(super) u64);
 
+#[cfg(feature = "client")]
+impl Ownership {
+    /// For a member whose coordinator is in another process, and which counts by itself.
+    pub(crate) fn new(number: u64) -> Self {
+        Self(number)
+    }
+}
+
 /// New offsets of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Commit {

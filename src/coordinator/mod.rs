@@ -281,13 +281,7 @@ impl Coordinator {
         }
         let mut accepted = BTreeMap::new();
         for entry in &commit.entries {
-            let len = entry.committed.offset.metadata.len();
-            if len > METADATA_LEN_MAX {
-                bail!(
-                    TooLarge,
-                    "a commit with a text of {len} bytes: the limit is {METADATA_LEN_MAX}"
-                );
-            }
+            ensure_metadata_len(entry)?;
             match (self.check_entry(commit, entry, facts_of), commit.kind) {
                 (Ok(()), _) => {
                     accepted.insert(entry.partition.clone(), entry.committed.clone());
@@ -563,6 +557,18 @@ pub(crate) fn ensure_group_name(name: &str) -> Result<()> {
              control characters"
         );
         return Err(error.because(Reason::InvalidGroupName));
+    }
+    Ok(())
+}
+
+/// Fails if the text beside an offset is too long.
+pub(crate) fn ensure_metadata_len(entry: &CommitEntry) -> Result<()> {
+    let len = entry.committed.offset.metadata.len();
+    if len > METADATA_LEN_MAX {
+        bail!(
+            TooLarge,
+            "a commit with a text of {len} bytes: the limit is {METADATA_LEN_MAX}"
+        );
     }
     Ok(())
 }

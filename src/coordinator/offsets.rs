@@ -95,6 +95,19 @@ impl Committed {
     }
 }
 
+#[cfg(feature = "client")]
+impl Committed {
+    /// An offset that a coordinator in another process has reported.
+    pub(crate) fn remote(topic_id: u128, offset: CommittedOffset) -> Self {
+        Self {
+            topic_id,
+            offset,
+            revision: Revision::default(),
+            leader_epoch: None,
+        }
+    }
+}
+
 /// Encodes a [`CommittedOffset`] without making its encoding a part of the public interface.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "CommittedOffset")]

@@ -11,8 +11,10 @@ mod routed;
 pub(crate) use crate::record::Condition;
 pub use options::PartitionOptions;
 pub use reader::Reader;
+#[cfg(any(feature = "cluster", feature = "client"))]
+pub(crate) use routed::AtEnd;
 #[cfg(feature = "cluster")]
-pub(crate) use routed::{AtEnd, REFRESH_TIMEOUT, REPLICA_LEVEL};
+pub(crate) use routed::{REFRESH_TIMEOUT, REPLICA_LEVEL};
 pub(crate) use routed::{ROOM_TIMEOUT, Route};
 
 use crate::disk::{Directory, RealDirectory};
@@ -374,12 +376,40 @@ impl Partition {
             Target::Local(log) | Target::Follower(log) => return lookup::last_record(log),
             Target::Routed(routed) => routed,
         };
-        while let Some((offset, _)) = routed.look_up(OffsetQuery::Last)?.found {
-            // The record may have been deleted or compacted away since the lookup.
-            let read = self.read(offset).until(offset + 1).next().transpose();
-            if let Some(Some(records)) = unless(ErrorKind::OutOfRange, read)? {
+        let mut tried = None;
+        loop {
+            let offsets = routed.look_up(OffsetQuery::Last)?;
+            let Some((last, _)) = offsets.found else {
+                return Ok(None);
+            };
+            // The record may have been deleted or compacted away since the lookup. If the leader
+            // names the offset again, that is only the end of a marker or an aborted transaction.
+            let is_bound = tried.replace(last) == Some(last);
+            let start = if is_bound { offsets.log_start } else { last };
+            match unless(ErrorKind::OutOfRange, self.last_record_in(start..last + 1))? {
+                Some(found) if found.is_some() || is_bound => return Ok(found),
+                _ => {}
+            }
+        }
+    }
+
+    /// Reads growing ranges from the end of `offsets` backwards, until one has a record.
+    fn last_record_in(&self, mut offsets: Range<u64>) -> Result<Option<Records>> {
+        let mut width = 1_u64;
+        while !offsets.is_empty() {
+            let start = offsets.end.saturating_sub(width).max(offsets.start);
+            let mut last = None;
+            for records in self.read(start).until(offsets.end) {
+                last = Some(records?);
+            }
+            if let Some(mut records) = last {
+                if records.len() > 1 {
+                    records.split_to(records.len() - 1, usize::MAX);
+                }
                 return Ok(Some(records));
             }
+            offsets.end = start;
+            width = width.saturating_mul(8);
         }
         Ok(None)
     }
@@ -1067,7 +1097,7 @@ impl Partition {
     /// Whether appends go to a leader, which gives out their offsets later.
     #[inline]
     pub(crate) fn is_replicated(&self) -> bool {
-        cfg!(feature = "cluster") && matches!(self.0, Target::Routed(_))
+        cfg!(any(feature = "cluster", feature = "client")) && matches!(self.0, Target::Routed(_))
     }
 
     /// Whether the files of the partition are in this process's directory.
@@ -1511,7 +1541,10 @@ impl Partition {
 
 #[cold]
 fn unsupported_in_cluster(refusal: &str) -> Error {
-    error!(Unsupported, "a partition of a cluster {refusal}")
+    error!(
+        Unsupported,
+        "a partition of a cluster or of a connected broker {refusal}"
+    )
 }
 
 /// Why a routed partition has no [`Partition::store`].

@@ -1,4 +1,5 @@
-//! A partition whose offsets another party gives out: the leader of its shard in a cluster.
+//! A partition whose offsets another party gives out: the leader of its shard in a cluster, or
+//! the broker that a client is connected to.
 //!
 //! Changes go over the [`Route`]. Reads use a replica in this process if there is one, and
 //! otherwise fetch. A replica can be deleted or replaced at any time, so only [`Routed`] and its
@@ -56,6 +57,12 @@ pub(crate) trait Route: Send + Sync {
     /// Blocks while too many batches are queued. Fails with `BufferFull` after `timeout`.
     fn wait_for_room(&self, timeout: Duration) -> Result<()>;
 
+    /// A receipt that is done after all batches that were sent before.
+    fn flush(&self) -> Receipt<()> {
+        // Deleting before offset 0 changes nothing.
+        self.delete_records(0)
+    }
+
     /// Deletes the records before an offset, after all batches that were sent before.
     fn delete_records(&self, before: u64) -> Receipt<()>;
 
@@ -70,6 +77,8 @@ pub(crate) trait Route: Send + Sync {
     fn fetch(&self, from: u64, limits: FetchLimits, at_end: AtEnd) -> Receipt<Fetched>;
 
     /// Asks the leader. The answer covers all records that were acknowledged before this call.
+    ///
+    /// For [`OffsetQuery::Last`], it may name an offset behind the last record.
     fn offsets(&self, query: OffsetQuery) -> Receipt<Offsets>;
 
     /// `false` while queries get no response. Callers that can do without one do not wait then.
@@ -77,6 +86,11 @@ pub(crate) trait Route: Send + Sync {
 
     /// The longest time for which a call may block for a response.
     fn timeout(&self) -> Duration;
+
+    /// How long a call waits that can do with the last known offsets.
+    fn refresh_timeout(&self) -> Duration {
+        self.timeout().min(REFRESH_TIMEOUT)
+    }
 }
 
 /// What all handles of a routed partition share.
@@ -210,8 +224,7 @@ impl Routed {
 
     /// A receipt that is done after all batches that were sent before.
     pub(super) fn flush(&self) -> Receipt<()> {
-        // Deleting before offset 0 changes nothing, and is applied after all earlier commands.
-        self.route.delete_records(0)
+        self.route.flush()
     }
 
     /// Returns the new start.
@@ -308,7 +321,7 @@ impl Routed {
     /// Waits briefly for the response to [`Routed::begin_refresh`].
     pub(super) fn finish_refresh(&self, query: Option<Receipt<Offsets>>) -> Option<Offsets> {
         let timeout = if self.route.is_responsive() {
-            self.route.timeout().min(REFRESH_TIMEOUT)
+            self.route.refresh_timeout()
         } else {
             Duration::ZERO
         };

@@ -190,6 +190,9 @@ pub(crate) const SETTINGS: &[Setting] = &[
     },
 ];
 
+/// The settings whose values follow from others, unless they are set.
+const DERIVED: [&str; 3] = ["max.compaction.lag.ms", "segment.bytes", "segment.ms"];
+
 /// A setting of Kafka that a topic cannot change.
 ///
 /// A client can set it only to a value that annals satisfies anyway. Nothing is stored then.
@@ -383,7 +386,8 @@ impl TopicConfig {
             let mut reset = config;
             (setting.copy)(&mut reset, &defaults);
             let value = (setting.get)(&config);
-            let is_set = value != (setting.get)(&reset);
+            let is_set = value != (setting.get)(&reset)
+                || DERIVED.contains(&setting.name) && config.flat != reset.flat;
             let source = if is_set { SOURCE_TOPIC } else { SOURCE_DEFAULT };
             entry(setting.name, setting.kind, value, source)
         });
@@ -394,6 +398,54 @@ impl TopicConfig {
             entry
         });
         own.chain(fixed)
+    }
+}
+
+/// For a client, whose broker may be Apache Kafka.
+impl TopicConfig {
+    /// The options that a broker has described. Values that annals cannot represent are left out.
+    pub(crate) fn read(entries: &[Entry]) -> TopicOptions {
+        let mut config = Self::of(TopicOptions::new());
+        for entry in entries {
+            let is_set = entry.config_source == SOURCE_TOPIC || !DERIVED.contains(&&*entry.name);
+            if let Some(setting) = SETTINGS.iter().find(|it| it.name == &*entry.name)
+                && let Some(value) = entry.value.as_deref().filter(|_| is_set)
+            {
+                (setting.set)(&mut config, value);
+            }
+        }
+        config.options()
+    }
+
+    /// The settings that give a topic the options `new`. A value of `None` unsets its setting.
+    ///
+    /// `old` is `None` for a new topic. That gets all settings which are not derived, because
+    /// Kafka's defaults differ. Only annals knows the settings with its prefix, so they are left out
+    /// unless they change.
+    pub(crate) fn changes(
+        old: Option<TopicOptions>,
+        new: TopicOptions,
+    ) -> impl Iterator<Item = (&'static str, Option<String>)> {
+        let (before, after) = (Self::of(old.unwrap_or_default()), Self::of(new));
+        // Kafka keeps the values that a policy does not use, and the next policy would use them.
+        let needs_all =
+            old.is_none() || (before.compacts, before.deletes) != (after.compacts, after.deletes);
+        SETTINGS.iter().filter_map(move |setting| {
+            let (old, new) = (before.chosen_value(setting), after.chosen_value(setting));
+            let is_common =
+                !DERIVED.contains(&setting.name) && !setting.name.starts_with("annals.");
+            (old != new || needs_all && is_common).then_some((setting.name, new))
+        })
+    }
+
+    /// The value of a setting, unless it follows from others.
+    fn chosen_value(&self, setting: &Setting) -> Option<String> {
+        // No other setting may affect the value.
+        let defaults = Self::of(TopicOptions::new());
+        let mut alone = defaults;
+        (setting.copy)(&mut alone, self);
+        let is_derived = DERIVED.contains(&setting.name) && alone.flat == defaults.flat;
+        (!is_derived).then(|| (setting.get)(&alone))
     }
 }
 

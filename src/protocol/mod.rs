@@ -1,7 +1,11 @@
 //! Kafka's protocol itself, for the server and for the client. Nothing here knows a socket.
 #![cfg_attr(
-    not(feature = "kafka"),
-    allow(dead_code, unused_macros, reason = "only the server uses all of it")
+    not(all(feature = "kafka", feature = "client")),
+    allow(
+        dead_code,
+        unused_macros,
+        reason = "the server and the client each use a part"
+    )
 )]
 
 #[macro_use]

@@ -204,7 +204,59 @@ impl Challenge {
     }
 }
 
-/// A new nonce for a server.
+/// The state of a client that logs in.
+pub(crate) struct ClientLogin {
+    hash: Hash,
+    nonce: String,
+    /// The first message without its header.
+    bare: String,
+}
+
+impl ClientLogin {
+    /// The header that says that there is no channel binding.
+    const HEADER: &str = "n,,";
+
+    pub(crate) fn new(hash: Hash, user: &str, nonce: String) -> Self {
+        let name = user.replace('=', "=3D").replace(',', "=2C");
+        let bare = format!("n={name},r={nonce}");
+        Self { hash, nonce, bare }
+    }
+
+    pub(crate) fn first_message(&self) -> String {
+        format!("{}{}", Self::HEADER, self.bare)
+    }
+
+    /// The client's final message, and the one with which the server has to respond. `None` if the
+    /// server's challenge is malformed, or would make the password easy to guess.
+    pub(crate) fn respond(&self, password: &str, challenge: &[u8]) -> Option<(String, String)> {
+        let (hash, challenge) = (self.hash, str::from_utf8(challenge).ok()?);
+        let mut attributes = challenge.split(',');
+        let nonce = attributes.next()?.strip_prefix("r=")?;
+        let salt = BASE64.decode(attributes.next()?.strip_prefix("s=")?).ok()?;
+        let iterations: NonZeroU32 = attributes.next()?.strip_prefix("i=")?.parse().ok()?;
+        if !nonce.starts_with(&self.nonce) || !ITERATIONS.contains(&iterations.get()) {
+            return None;
+        }
+        let salted = hash.salt_password(password.as_bytes(), &salt, iterations);
+        let credential = Credential::from_salted_password(hash, &salted, salt, iterations);
+        let signed = format!("c={},r={nonce}", BASE64.encode(Self::HEADER));
+        let transcript = format!("{},{challenge},{signed}", self.bare);
+        let signature = hash.hmac(&credential.stored_key, transcript.as_bytes());
+        let client_key = hash.hmac(&salted, b"Client Key");
+        let proof: Vec<u8> = client_key
+            .iter()
+            .zip(signature)
+            .map(|(a, b)| a ^ b)
+            .collect();
+        let expected = hash.hmac(&credential.server_key, transcript.as_bytes());
+        Some((
+            format!("{signed},p={}", BASE64.encode(proof)),
+            format!("v={}", BASE64.encode(expected)),
+        ))
+    }
+}
+
+/// A new nonce.
 pub(crate) fn nonce() -> Result<String> {
     Ok(format!("{:032x}", u128::from_le_bytes(secret_bytes()?)))
 }
@@ -238,6 +290,27 @@ mod tests {
             assert_eq!(challenge.verify(&last[..at]), None, "{at} bytes");
         }
         assert_eq!(begin(Credential::unusable(salt)).0.verify(last), None);
+    }
+
+    #[test]
+    fn a_client_sends_the_example_of_the_standard_and_refuses_a_weak_challenge() {
+        let login = ClientLogin::new(Hash::Sha256, "user", "rOprNGfwEbeRWgbNEkqO".into());
+        assert_eq!(login.first_message(), "n,,n=user,r=rOprNGfwEbeRWgbNEkqO");
+        let challenge = "r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,\
+            s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096";
+        let (last, expected) = login.respond("pencil", challenge.as_bytes()).unwrap();
+        assert!(last.ends_with(",p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ="));
+        assert_eq!(expected, "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
+        for (good, bad) in [
+            ("i=4096", "i=1"),
+            ("i=4096", "i=4000000000"),
+            ("r=rO", "r=xx"),
+        ] {
+            assert_eq!(
+                login.respond("pencil", challenge.replace(good, bad).as_bytes()),
+                None
+            );
+        }
     }
 
     #[test]

@@ -169,6 +169,48 @@ pub(crate) fn encode_response<M: KafkaResponse>(
     finish_frame(frame)
 }
 
+/// The whole frame of a request.
+pub(crate) fn encode_request<M: KafkaRequest>(
+    request: &M,
+    version: i16,
+    correlation_id: i32,
+    client_id: &str,
+) -> Result<Bytes> {
+    let header = message!(RequestHeader {
+        request_api_key: M::API_KEY.value(),
+        request_api_version: version,
+        correlation_id,
+        client_id: Some(client_id.into()),
+    });
+    let version = ApiVersion::new(version);
+    let header_version = ApiVersion::new(request_header_version(M::is_flexible(version)));
+    let failed = |error| error!(InvalidInput, "{} cannot be encoded: {error}", M::NAME);
+    let mut frame = BytesMut::zeroed(LENGTH_LEN);
+    header
+        .encode_into(&mut frame, header_version)
+        .map_err(failed)?;
+    request.encode_into(&mut frame, version).map_err(failed)?;
+    finish_frame(frame)
+}
+
+/// Decodes the bytes of a frame after its length, as the response with this correlation id.
+pub(crate) fn decode_response<M: KafkaResponse>(
+    frame: Bytes,
+    version: i16,
+    correlation_id: i32,
+) -> Result<M> {
+    let (mut decoder, wanted) = (decoder(frame)?, ApiVersion::new(version));
+    let header_version = response_header_version(M::API_KEY, wanted, M::is_flexible(wanted));
+    let header = ResponseHeader::decode(&mut decoder, ApiVersion::new(header_version));
+    let found = header.map_err(malformed)?.correlation_id;
+    if found != correlation_id {
+        return Err(malformed(format_args!(
+            "expected the correlation id {correlation_id}, found {found}"
+        )));
+    }
+    decode(&mut decoder, version)
+}
+
 /// The frame of bytes that have no header.
 pub(crate) fn encode_raw(content: &[u8]) -> Result<Bytes> {
     let mut frame = BytesMut::zeroed(LENGTH_LEN);
@@ -201,6 +243,11 @@ pub(crate) fn to_i32(number: impl Into<u64>) -> i32 {
 /// The id of a topic as the protocol has it.
 pub(crate) fn to_uuid(id: u128) -> Uuid {
     Uuid::from_bytes(id.to_be_bytes())
+}
+
+/// The opposite of [`to_uuid`].
+pub(crate) fn from_uuid(id: Uuid) -> u128 {
+    u128::from_be_bytes(id.to_bytes())
 }
 
 /// A host and a port, at which clients reach a broker.

@@ -151,12 +151,32 @@ impl SealedBatch {
         self.with_fields(producer, 0)
     }
 
+    /// As [`SealedBatch::with_producer`], also if the batch has had another producer.
+    pub(crate) fn set_producer(&mut self, producer: BatchProducer) {
+        self.set_fields(producer, 0);
+    }
+
+    /// Removes the mark that the batch has the time of its append, which only a broker may set.
+    pub(crate) fn leave_append_time_to_broker(&mut self) {
+        let attributes = self.batch().attributes();
+        if attributes & APPEND_TIME != 0 {
+            let bytes = self.bytes_mut();
+            put(bytes, ATTRIBUTES, (attributes & !APPEND_TIME).to_be_bytes());
+            seal(bytes);
+        }
+    }
+
     /// Makes this a batch of the producer's open transaction.
     pub(crate) fn with_transactional_producer(self, producer: BatchProducer) -> Self {
         self.with_fields(producer, TRANSACTIONAL)
     }
 
     fn with_fields(mut self, producer: BatchProducer, attributes: u16) -> Self {
+        self.set_fields(producer, attributes);
+        self
+    }
+
+    fn set_fields(&mut self, producer: BatchProducer, attributes: u16) {
         debug_assert!(producer.id >= 0 && producer.epoch >= 0);
         let attributes = self.batch().attributes() | attributes;
         let bytes = self.bytes_mut();
@@ -165,7 +185,6 @@ impl SealedBatch {
         put(bytes, PRODUCER_EPOCH, producer.epoch.to_be_bytes());
         put(bytes, BASE_SEQUENCE, producer.base_sequence.to_be_bytes());
         seal(bytes);
-        self
     }
 
     /// Compresses the records, unless the batch would not become smaller.

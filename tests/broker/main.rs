@@ -1,5 +1,9 @@
 //! What brokers, topics, producers and receipts promise, each on a simulated disk.
 
+#[macro_use]
+#[path = "../support/connect.rs"]
+mod connect;
+
 mod closing;
 mod directories;
 mod following;
@@ -45,7 +49,7 @@ fn open_with(disk: &SimDisk, clock: &Clock) -> Result<Broker> {
 }
 
 fn open(disk: &SimDisk) -> Result<Broker> {
-    open_with(disk, &clock())
+    open_with(disk, &clock()).map(connect::or_connected)
 }
 
 /// A broker without threads, with a topic of so many partitions.

@@ -99,6 +99,8 @@ fn records_keep_their_order() {
                 .collect();
             assert_eq!(numbers, (partition..200).step_by(2).collect::<Vec<_>>());
         }
+        // With a connection, both rounds have the same broker.
+        broker.delete_topic("t").unwrap();
     }
 }
 
@@ -307,4 +309,10 @@ fn no_record_begins_to_linger_for_a_partition_that_is_gone() {
     broker.delete_topic("t").unwrap();
     assert_eq!(kind(send(1)), ErrorKind::NotFound);
     assert!(receipts.into_iter().all(|receipt| receipt.wait().is_err()));
+}
+
+also_connected! {
+    records_go_where_their_partitioner_says,
+    records_keep_their_order,
+    a_record_behind_lingering_ones_is_checked_like_the_first,
 }

@@ -21,10 +21,14 @@ impl Setup {
     fn new(partitions: u32, count: u64) -> Self {
         let clock = Clock::manual(Timestamp::from_millis(0));
         let options = Broker::options().maintenance(Maintenance::Manual);
-        let broker = options.clock(clock.clone()).open_in_memory().unwrap();
+        let broker = or_connected(options.clock(clock.clone()).open_in_memory().unwrap());
         let topic = topic(&broker, partitions);
         (0..partitions).for_each(|partition| append(&topic, partition, 0..count));
-        let fast = TopicOptions::new().durability(Durability::Written);
+        let mut fast = TopicOptions::new();
+        // Kafka has no such setting.
+        if !crate::connect::is_connected() {
+            fast.durability = Durability::Written;
+        }
         let failed = broker.create_topic("failed", fast).unwrap();
         Self {
             broker,
@@ -56,18 +60,18 @@ impl Setup {
 }
 
 fn next<T>(stream: &mut RecordStream<T>) -> Delivery<T> {
-    stream.poll(NOW).unwrap().expect("a record is ready")
+    stream.poll_now().unwrap().expect("a record is ready")
 }
 
 /// All deliveries that are ready.
 fn take_all<T>(stream: &mut RecordStream<T>) -> Vec<Delivery<T>> {
-    std::iter::from_fn(|| stream.poll(NOW).unwrap()).collect()
+    std::iter::from_fn(|| stream.poll_now().unwrap()).collect()
 }
 
 /// Acknowledges all deliveries that are ready, and returns their offsets.
 fn ack_all<T>(stream: &mut RecordStream<T>) -> Vec<u64> {
     let ack = |delivery: Delivery<T>| (delivery.offset(), delivery.ack()).0;
-    std::iter::from_fn(|| stream.poll(NOW).unwrap().map(ack)).collect()
+    std::iter::from_fn(|| stream.poll_now().unwrap().map(ack)).collect()
 }
 
 fn header<'a>(record: &'a OwnedRecord, name: &str) -> &'a str {
@@ -109,7 +113,7 @@ fn stopping_at_any_record_skips_none() -> Result<()> {
             delivery.ack();
         }
         // One more is cancelled, or still in the program's hands.
-        let begun = stream.poll(NOW)?;
+        let begun = stream.poll_now()?;
         match round {
             0 => drop(stream),
             1 => {
@@ -295,7 +299,7 @@ fn the_first_outcome_of_any_clone_counts() -> Result<()> {
     drop(third);
     assert_eq!(ack_all(&mut stream), [0; 0]);
     drop(last);
-    assert_eq!(stream.poll(NOW).unwrap_err().record().unwrap().offset(), 2);
+    assert_eq!(stream.poll_now().unwrap_err().record().unwrap().offset(), 2);
     Ok(())
 }
 
@@ -310,7 +314,7 @@ fn a_record_that_does_not_decode_is_skipped_only_if_the_program_goes_on() -> Res
     let mut stream = open()?;
     next(&mut stream).ack();
     assert_eq!(
-        stream.poll(NOW).unwrap_err().kind(),
+        stream.poll_now().unwrap_err().kind(),
         ErrorKind::InvalidRecord
     );
     stream.close()?;
@@ -318,7 +322,7 @@ fn a_record_that_does_not_decode_is_skipped_only_if_the_program_goes_on() -> Res
 
     let mut stream = open()?;
     assert_eq!(
-        stream.poll(NOW).unwrap_err().record().unwrap().value(),
+        stream.poll_now().unwrap_err().record().unwrap().value(),
         b"x"
     );
     let (number, delivery) = next(&mut stream).into_parts();
@@ -474,12 +478,12 @@ fn a_dead_letter_does_not_return_to_its_own_topic() -> Result<()> {
     let mut stream = both().stream()?.dead_letters(&setup.failed);
     next(&mut stream).reject("bad");
     next(&mut stream).reject("still bad");
-    let error = stream.poll(NOW).unwrap_err();
+    let error = stream.poll_now().unwrap_err();
     assert_eq!(error.record().unwrap().topic(), "failed");
     stream.close()?;
 
     let texts = both().events(&setup.topic.typed::<String>())?;
-    let error = texts.dead_letters(&setup.failed).poll(NOW).unwrap_err();
+    let error = texts.dead_letters(&setup.failed).poll_now().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidRecord);
     assert_eq!(setup.dead_letters().len(), 1);
     Ok(())
@@ -676,4 +680,16 @@ fn random_run(random: &mut Rng) -> Result<()> {
     }
     assert!((0..PARTITIONS).all(|partition| setup.committed(partition) == COUNT));
     Ok(())
+}
+
+also_connected! {
+    stopping_at_any_record_skips_none,
+    a_commit_ends_at_the_first_unfinished_record,
+    a_dead_letter_that_fails_again_keeps_only_its_last_reason,
+    the_first_outcome_of_any_clone_counts,
+    a_record_that_does_not_decode_is_skipped_only_if_the_program_goes_on,
+    unfinished_records_are_limited_by_count_and_by_bytes,
+    a_seek_forgets_what_was_unfinished,
+    a_dead_letter_does_not_return_to_its_own_topic,
+    a_stream_ends_when_its_broker_is_closed,
 }

@@ -48,6 +48,7 @@ fn an_event_comes_back_in_each_format() -> annals::Result<()> {
     let (json, cbor) = (topic.typed::<Order>(), topic.typed_with::<Order>(Cbor));
     producer.send_event(&json, "alice", &order(1))?;
     producer.send_event(&cbor, "bob", &order(2))?;
+    producer.flush().wait()?;
 
     let records = read_all(&topic);
     assert_eq!(records[0].value(), br#"{"customer":"alice","cents":1}"#);
@@ -105,6 +106,7 @@ fn a_record_that_was_read_is_sent_on_unchanged() -> annals::Result<()> {
     for record in read_all(&topic) {
         producer.send(&copies, record.to_ref().detach())?;
     }
+    producer.flush().wait()?;
     let copied: Vec<_> = read_all(&copies).into_iter().map(parts).collect();
     assert_eq!(copied, sent);
     Ok(())
@@ -153,4 +155,11 @@ fn debug_shows_values_and_headers_as_text() {
     assert!(format!("{record:?}").contains(r#"Some("{\"a\":1}\xff")"#));
     let header = annals::Header::new("type", "paid");
     assert!(format!("{header:?}").contains(r#"Some("paid")"#));
+}
+
+also_connected! {
+    an_event_comes_back_in_each_format,
+    an_error_of_decoding_names_and_carries_its_record,
+    a_record_that_was_read_is_sent_on_unchanged,
+    a_bad_value_in_a_table_is_an_error_of_its_key_alone,
 }

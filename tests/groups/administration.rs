@@ -57,7 +57,7 @@ fn a_group_is_listed_described_reset_and_deleted() {
         .assignor(Assignor::Range)
         .build()
         .unwrap();
-    assert_eq!(member.poll(NOW).unwrap().len(), 3);
+    assert_eq!(member.poll_now().unwrap().len(), 3);
     assert_eq!(broker.groups().unwrap(), ["g"]);
     let group = broker.describe_group("g").unwrap();
     let lag: Vec<_> = group
@@ -166,9 +166,14 @@ fn an_assigned_consumer_brings_its_deleted_group_back() {
         .auto_commit_every(NOW)
         .build()
         .unwrap();
-    assert_eq!([(); 2].map(|()| consumer.poll(NOW).unwrap().len()), [5, 0]);
+    assert_eq!([(); 2].map(|()| consumer.poll_now().unwrap().len()), [5, 0]);
     world.broker.delete_group("g").unwrap();
     assert_eq!(world.committed("t", 0), None);
-    consumer.poll(NOW).unwrap();
+    consumer.poll_now().unwrap();
     assert_eq!(world.committed("t", 0), Some(5));
+}
+
+also_connected! {
+    a_group_is_listed_described_reset_and_deleted,
+    an_assigned_consumer_brings_its_deleted_group_back,
 }

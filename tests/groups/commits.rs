@@ -105,7 +105,7 @@ fn a_consumer_without_membership_commits_while_there_are_no_members() {
             .unwrap()
     };
     let mut consumer = single();
-    consumer.poll(NOW).unwrap();
+    consumer.poll_now().unwrap();
     consumer.commit().wait().unwrap();
     assert_eq!(single().position(("t", 0)).unwrap(), 2);
     let member = world.member("t").build().unwrap();
@@ -240,7 +240,7 @@ fn a_seek_is_committed_automatically_after_a_commit_by_hand() {
     let world = World::new();
     append(&world.topic("t", 1), 0, 10);
     let mut member = world.member("t").auto_commit_every(SECOND).build().unwrap();
-    assert_eq!(member.poll(NOW).unwrap().len(), 10);
+    assert_eq!(member.poll_now().unwrap().len(), 10);
     member.commit().wait().unwrap();
     member.seek(("t", 0), 0).unwrap();
     member.close().unwrap();
@@ -314,4 +314,9 @@ fn an_assigned_consumer_commits_again_what_has_expired() {
     assert_eq!(world.committed("t", 0), None);
     consumer.close().unwrap();
     assert_eq!(world.committed("t", 0), Some(5));
+}
+
+also_connected! {
+    a_consumer_without_membership_commits_while_there_are_no_members,
+    a_seek_is_committed_automatically_after_a_commit_by_hand,
 }

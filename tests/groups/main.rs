@@ -1,6 +1,10 @@
 //! What groups promise: who reads which partition, what is committed, and what is left of it after
 //! a crash.
 
+#[macro_use]
+#[path = "../support/connect.rs"]
+mod connect;
+
 mod administration;
 mod commits;
 mod faults;
@@ -15,6 +19,7 @@ use annals::{
     GroupState, Maintenance, Rebalance, Record, Reset, StartAt, Timestamp, Topic, TopicOptions,
     TopicPartition,
 };
+use connect::{PollNow, count_now, or_connected};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -47,7 +52,7 @@ impl World {
             .maintenance(Maintenance::Manual)
             .clock(clock.clone())
             .offsets_retention(7 * DAY);
-        let broker = options.open_in(disk.root()).unwrap();
+        let broker = or_connected(options.open_in(disk.root()).unwrap());
         Self {
             disk,
             clock,
@@ -62,11 +67,14 @@ impl World {
     }
 
     fn member(&self, topic: &str) -> ConsumerOptions {
+        // A connection has the real clock, and the machine may be busy.
+        let seconds = if connect::is_connected() { 600 } else { 10 };
+
         self.broker
             .consumer()
             .group("g")
             .subscribe([topic])
-            .poll_interval_max(10 * SECOND)
+            .poll_interval_max(seconds * SECOND)
     }
 
     fn pass(&self, time: Duration) {

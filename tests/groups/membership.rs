@@ -10,16 +10,16 @@ fn a_member_that_comes_gets_its_share_after_the_others_gave_it_up() {
     world.topic("t", 3);
     let (options, events) = noting(world.member("t"));
     let mut first = options.build().unwrap();
-    first.poll(NOW).unwrap();
+    first.poll_now().unwrap();
     assert_eq!(take(&events), ["+0 +1 +2"]);
     let mut second = world.member("t").build().unwrap();
-    second.poll(NOW).unwrap();
+    second.poll_now().unwrap();
     assert!(
         second.assignment().is_empty(),
         "the first member works on all of them"
     );
-    first.poll(NOW).unwrap();
-    second.poll(NOW).unwrap();
+    first.poll_now().unwrap();
+    second.poll_now().unwrap();
     assert_eq!(
         (partitions(&first).len(), partitions(&second).len()),
         (2, 1)
@@ -30,7 +30,7 @@ fn a_member_that_comes_gets_its_share_after_the_others_gave_it_up() {
         others
             .iter_mut()
             .chain([&mut first, &mut second])
-            .for_each(|member| drop(member.poll(NOW).unwrap()));
+            .for_each(|member| drop(member.poll_now().unwrap()));
     }
     let mut all: Vec<_> = others
         .iter()
@@ -99,12 +99,12 @@ fn a_panic_in_the_rebalance_function_does_not_stop_the_group() {
     let mut first = std::mem::replace(&mut member, world.member("t"))
         .build()
         .unwrap();
-    first.poll(NOW).unwrap();
+    first.poll_now().unwrap();
     let mut second = member.build().unwrap();
-    second.poll(NOW).unwrap();
-    let panicked = std::thread::spawn(move || first.poll(NOW));
+    second.poll_now().unwrap();
+    let panicked = std::thread::spawn(move || first.poll_now());
     assert!(panicked.join().is_err());
-    second.poll(NOW).unwrap();
+    second.poll_now().unwrap();
     assert_eq!(partitions(&second), [0, 1]);
 }
 
@@ -161,7 +161,7 @@ fn a_member_that_leaves_takes_over_nothing() {
     (0..3).for_each(|_| {
         [&mut first, &mut second]
             .into_iter()
-            .for_each(|member| drop(member.poll(NOW).unwrap()))
+            .for_each(|member| drop(member.poll_now().unwrap()))
     });
     assert_eq!(take(&events).len(), 1);
     first.close().unwrap();
@@ -238,4 +238,10 @@ fn a_member_that_comes_and_goes_causes_no_work_for_other_groups() {
         last < 5 * first,
         "{first:?} with few groups, {last:?} with many"
     );
+}
+
+also_connected! {
+    a_member_that_comes_gets_its_share_after_the_others_gave_it_up,
+    a_panic_in_the_rebalance_function_does_not_stop_the_group,
+    a_member_that_leaves_takes_over_nothing,
 }

@@ -9,7 +9,7 @@ fn a_member_begins_where_the_group_has_committed() {
     let topic = world.topic("t", 1);
     append(&topic, 0, 5);
     let mut member = world.member("t").build().unwrap();
-    assert_eq!(member.poll(NOW).unwrap().len(), 5);
+    assert_eq!(member.poll_now().unwrap().len(), 5);
     assert_eq!(member.committed(("t", 0)).unwrap(), None);
     let commit = |member: &Consumer, offset: u64| {
         member.commit_offsets([(("t", 0), offset)]).wait().unwrap()
@@ -20,7 +20,7 @@ fn a_member_begins_where_the_group_has_committed() {
         assert_eq!(member.committed(("t", 0)).unwrap().unwrap().offset, offset);
         drop(member);
         member = world.member("t").start_at(StartAt::Latest).build().unwrap();
-        assert_eq!(member.poll(NOW).unwrap().len() as u64, 5 - offset);
+        assert_eq!(member.poll_now().unwrap().len() as u64, 5 - offset);
     }
     member
         .commit_offsets([(("t", 0), CommittedOffset::new(2).metadata("by anna"))])
@@ -42,7 +42,7 @@ fn a_member_begins_where_the_group_has_committed() {
         error(CommittedOffset::new(2).metadata("x".repeat(4097))),
         ErrorKind::TooLarge
     );
-    let records = member.poll(NOW).unwrap();
+    let records = member.poll_now().unwrap();
     assert!(records.is_empty());
 }
 
@@ -65,7 +65,7 @@ fn positions_can_be_kept_by_the_program() {
         }
     });
     let mut member = options.build().unwrap();
-    assert_eq!(member.poll(NOW).unwrap().len(), 5 + 2);
+    assert_eq!(count_now(&mut member), 5 + 2);
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn a_reset_to_the_end_is_committed_at_once() {
             .reset_below_start(Reset::Latest)
             .build()
             .unwrap()
-            .poll(NOW)
+            .poll_now()
             .unwrap()
             .is_empty()
     );
@@ -279,4 +279,10 @@ fn a_group_keeps_its_start_if_the_records_before_it_are_lost() {
             "seed {seed}"
         );
     }
+}
+
+also_connected! {
+    a_member_begins_where_the_group_has_committed,
+    positions_can_be_kept_by_the_program,
+    a_reset_to_the_end_is_committed_at_once,
 }

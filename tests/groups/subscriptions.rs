@@ -14,19 +14,19 @@ fn new_topics_and_partitions_are_read_from_their_beginning() {
         .group("g")
         .subscribe_matching(|topic| topic.starts_with("a-"));
     let mut member = options.start_at(StartAt::Latest).build().unwrap();
-    assert!(member.poll(NOW).unwrap().is_empty());
+    assert!(member.poll_now().unwrap().is_empty());
     world.topic("b", 1);
     let later = world.topic("a-2", 1);
-    member.poll(NOW).unwrap();
+    member.poll_now().unwrap();
     append(&later, 0, 3);
-    assert_eq!(member.poll(NOW).unwrap().len(), 3);
+    assert_eq!(member.poll_now().unwrap().len(), 3);
     member.commit().wait().unwrap();
     // A new topic with an old name has nothing to do with the old one.
     world.broker.delete_topic("a-2").unwrap();
     append(&world.topic("a-2", 1), 0, 1);
-    member.poll(NOW).unwrap();
+    member.poll_now().unwrap();
     member.seek(("a-2", 0), StartAt::Earliest).unwrap();
-    assert_eq!(member.poll(NOW).unwrap().len(), 1);
+    assert_eq!(member.poll_now().unwrap().len(), 1);
 }
 
 #[test]
@@ -75,11 +75,11 @@ fn a_rule_finds_a_topic_that_is_created_while_it_is_first_asked() {
     let world = World::new();
     world.topic("old", 1);
     let (mut member, broker) = (world.member("old").build().unwrap(), world.broker.clone());
-    member.poll(NOW).unwrap();
+    member.poll_now().unwrap();
     member
         .subscribe_matching(move |_| broker.ensure_topic("new", TopicOptions::new()).is_ok())
         .unwrap();
-    member.poll(NOW).unwrap();
+    member.poll_now().unwrap();
     assert_eq!(member.assignment().len(), 2);
 }
 
@@ -103,7 +103,7 @@ fn a_new_topic_moves_no_old_partition() {
         (0..4).for_each(|_| {
             members
                 .iter_mut()
-                .for_each(|member| drop(member.poll(NOW).unwrap()))
+                .for_each(|member| drop(member.poll_now().unwrap()))
         })
     };
     poll();
@@ -130,7 +130,7 @@ fn a_deleted_topic_does_not_stop_the_commits_of_others() {
         .assign([("one", 0), ("other", 0)])
         .auto_commit_every(SECOND);
     let mut consumer = options.build().unwrap();
-    assert_eq!(consumer.poll(NOW).unwrap().len(), 2);
+    assert_eq!(count_now(&mut consumer), 2);
     world.broker.delete_topic("one").unwrap();
     consumer.close().unwrap();
     assert_eq!(world.committed("other", 0), Some(1));
@@ -242,14 +242,14 @@ fn a_record_of_a_deleted_topic_commits_nothing_in_a_new_one() -> annals::Result<
         .append([Record::new("old")])
         .wait()?;
     let mut member = world.member("t").build()?;
-    let old = member.poll(NOW)?;
+    let old = member.poll_now()?;
     world.broker.delete_topic("t")?;
     world
         .topic("t", 1)
         .partition(0)?
         .append([Record::new("new")])
         .wait()?;
-    let new = member.poll(NOW)?;
+    let new = member.poll_now()?;
     assert_eq!(
         member
             .commit_through(&old.first().unwrap())
@@ -277,4 +277,11 @@ fn a_member_gets_a_topic_back_that_could_not_be_read_for_some_time() {
     world.disk.clear_faults();
     world.pass(SECOND);
     assert_eq!(member.poll(NOW).unwrap().len(), 3);
+}
+
+also_connected! {
+    new_topics_and_partitions_are_read_from_their_beginning,
+    a_rule_finds_a_topic_that_is_created_while_it_is_first_asked,
+    a_deleted_topic_does_not_stop_the_commits_of_others,
+    a_record_of_a_deleted_topic_commits_nothing_in_a_new_one,
 }

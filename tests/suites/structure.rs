@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 const MODULES: &[&str] = &[
     "http",
     "kafka",
+    "client",
     "protocol",
     "cluster",
     "backup",

@@ -1,0 +1,213 @@
+//! The requests of a transactional producer, in the protocol from before KIP-890.
+
+use crate::broker::{Broker, Holder, TransactionBackend};
+use crate::client::appends::{Appends, to_producer};
+use crate::client::errors::{check, is_unknown_topic, with_kind};
+use crate::client::groups::{Committer, Groups, list_entries};
+use crate::client::network::{Network, Target};
+use crate::client::topics::{Address, Topics};
+use crate::coordinator::{Commit, CommittedOffset, ProducerEpoch};
+use crate::partition::Condition;
+use crate::protocol::codes;
+use crate::protocol::wire::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use crate::protocol::wire::txn_offset_commit_request::{
+    TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
+};
+use crate::protocol::wire::{
+    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest,
+    TxnOffsetCommitRequest, to_i32, to_i64,
+};
+use crate::record::{Outcome, TopicPartition};
+use crate::{ErrorKind, Result};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+pub(super) struct Transactions {
+    pub(super) topics: Arc<Topics>,
+    pub(super) appends: Arc<Appends>,
+    pub(super) groups: Arc<Groups>,
+}
+
+impl Transactions {
+    fn network(&self) -> &Network {
+        &self.topics.network
+    }
+
+    fn end(&self, id: &str, producer: ProducerEpoch, outcome: Outcome) -> Result<()> {
+        let request = message!(EndTxnRequest {
+            transactional_id: id.into(),
+            producer_id: producer.id,
+            producer_epoch: producer.epoch,
+            committed: outcome == Outcome::Committed,
+        });
+        self.network()
+            .ask(Target::Transaction(id), &request, |it| check(it.error_code))
+    }
+
+    fn add_partitions(
+        &self,
+        Holder { id, producer, .. }: Holder<'_>,
+        partitions: &[TopicPartition],
+    ) -> Result<()> {
+        let mut numbers = BTreeMap::<_, Vec<_>>::new();
+        for TopicPartition { topic, partition } in partitions {
+            numbers
+                .entry(topic.clone())
+                .or_default()
+                .push(to_i32(*partition));
+        }
+        let names: Vec<_> = numbers.keys().cloned().collect();
+        let topic = |(name, partitions): (Arc<str>, _)| {
+            message!(AddPartitionsToTxnTopic {
+                name: (*name).into(),
+                partitions
+            })
+        };
+        let request = message!(AddPartitionsToTxnRequest {
+            v3_and_below_transactional_id: (**id).into(),
+            v3_and_below_producer_id: producer.id,
+            v3_and_below_producer_epoch: producer.epoch,
+            v3_and_below_topics: numbers.into_iter().map(topic).collect(),
+        });
+        self.network().retry(Instant::now(), || {
+            let added = self
+                .network()
+                .call(Target::Transaction(id), &request, |response| {
+                    let topics = response.results_by_topic_v3_and_below.iter();
+                    let all = topics
+                        .flat_map(|it| &it.results_by_partition)
+                        .map(|it| it.partition_error_code);
+                    // If one partition is refused, the others only say that nothing was done.
+                    let failed = all.filter(|code| *code != codes::NONE);
+                    check(
+                        failed
+                            .min_by_key(|code| *code == codes::OPERATION_NOT_ATTEMPTED)
+                            .unwrap_or(codes::NONE),
+                    )
+                });
+            match added {
+                Err(error) if is_unknown_topic(&error) => {
+                    self.topics.find_leaders(&names)?;
+                    // Unless a topic is deleted, the coordinator has not heard of it yet.
+                    let all_exist = names.iter().all(|name| self.topics.get(name).is_some());
+                    Err(if all_exist {
+                        with_kind(ErrorKind::Unavailable, &error)
+                    } else {
+                        error
+                    })
+                }
+                added => added,
+            }
+        })
+    }
+
+    fn add_offsets(&self, Holder { id, producer, .. }: Holder<'_>, commit: Commit) -> Result<()> {
+        let request = message!(AddOffsetsToTxnRequest {
+            transactional_id: (**id).into(),
+            producer_id: producer.id,
+            producer_epoch: producer.epoch,
+            group_id: (*commit.group).into(),
+        });
+        self.network()
+            .ask(Target::Transaction(id), &request, |it| check(it.error_code))?;
+        let (network, id) = (self.topics.network.clone(), id.clone());
+        let send = move |commit: &Commit, sender: &Committer| {
+            let partition = |address: &Address, offset: &CommittedOffset| {
+                message!(TxnOffsetCommitRequestPartition {
+                    partition_index: address.index(),
+                    committed_offset: to_i64(offset.offset),
+                    committed_metadata: Some((*offset.metadata).into()),
+                })
+            };
+            let request = message!(TxnOffsetCommitRequest {
+                transactional_id: (*id).into(),
+                group_id: (*commit.group).into(),
+                producer_id: producer.id,
+                producer_epoch: producer.epoch,
+                generation_id_or_member_epoch: sender.epoch,
+                member_id: (*sender.member_id).into(),
+                group_instance_id: sender.instance_id.as_deref().map(Into::into),
+                topics: list_entries(commit, partition, |name, partitions| {
+                    message!(TxnOffsetCommitRequestTopic {
+                        name: name.into(),
+                        partitions
+                    })
+                }),
+            });
+            network.call(Target::Group(&commit.group), &request, |response| {
+                let mut partitions = response.topics.iter().flat_map(|it| &it.partitions);
+                partitions.try_for_each(|it| check(it.error_code))
+            })
+        };
+        // The thread of the group knows the member's epoch, and changes it only between jobs.
+        let link = self.groups.link(&commit.group)?;
+        link.begin(move |worker| worker.commit_in_transaction(commit, send))
+            .wait()
+    }
+}
+
+impl TransactionBackend for Transactions {
+    fn init(
+        &self,
+        _: &Broker,
+        id: &Arc<str>,
+        timeout: Duration,
+        current: Option<ProducerEpoch>,
+    ) -> Result<ProducerEpoch> {
+        // If Kafka has to abort a transaction for a new epoch, it also fences the caller.
+        if let Some(producer) = current
+            && let Err(error) = self.end(id, producer, Outcome::Aborted)
+            && error.reason().is_none()
+        {
+            return Err(error);
+        }
+        let request = message!(InitProducerIdRequest {
+            transactional_id: Some((**id).into()),
+            transaction_timeout_ms: timeout.as_millis().try_into().unwrap_or(i32::MAX),
+            producer_id: current.map_or(-1, |it| it.id),
+            producer_epoch: current.map_or(-1, |it| it.epoch),
+        });
+        let producer = self
+            .network()
+            .ask(Target::Transaction(id), &request, |response| {
+                check(response.error_code)?;
+                to_producer(response.producer_id, response.producer_epoch)
+            })?;
+        self.appends.register_transactional_id(id, producer.id);
+        Ok(producer)
+    }
+
+    /// Only the next request can tell.
+    fn is_current(&self, _: Holder<'_>) -> Result<bool> {
+        Ok(true)
+    }
+
+    /// The protocol has one code for a successor and for a timeout.
+    fn is_replaced(&self, _: Holder<'_>) -> bool {
+        true
+    }
+
+    fn add(
+        &self,
+        holder: Holder<'_>,
+        partitions: Vec<TopicPartition>,
+        commits: Vec<Commit>,
+    ) -> Result<()> {
+        if !partitions.is_empty() {
+            self.add_partitions(holder, &partitions)?;
+        }
+        commits
+            .into_iter()
+            .try_for_each(|commit| self.add_offsets(holder, commit))
+    }
+
+    /// The leader asks the coordinator itself.
+    fn condition(&self, _: Holder<'_>, _: &TopicPartition) -> Result<Condition> {
+        Ok(Condition::None)
+    }
+
+    fn commit(&self, holder: Holder<'_>) -> Result<()> {
+        self.end(holder.id, holder.producer, Outcome::Committed)
+    }
+}

@@ -1,0 +1,288 @@
+//! Connections that break, and brokers that are gone or hostile.
+
+use super::*;
+use annals::disk::SimDisk;
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+use std::thread;
+
+const PRODUCE: u16 = 0;
+
+/// Decides for the API key of each response whether it gets through. Otherwise the connection ends.
+type Rule = Box<dyn FnMut(u16, &mut Vec<u8>) -> bool + Send>;
+
+/// A server behind a proxy, which is the address that it advertises.
+struct Proxied {
+    address: String,
+    target: Arc<Mutex<Option<SocketAddr>>>,
+    rule: Arc<Mutex<Rule>>,
+}
+
+impl Proxied {
+    fn new() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let proxied = Self {
+            address: listener.local_addr().unwrap().to_string(),
+            target: Arc::default(),
+            rule: Arc::new(Mutex::new(Box::new(|_, _| true))),
+        };
+        let (target, rule) = (proxied.target.clone(), proxied.rule.clone());
+        thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let target = *target.lock().unwrap();
+                if let Some(Ok(server)) = target.map(TcpStream::connect) {
+                    forward(client, server, rule.clone());
+                }
+            }
+        });
+        proxied
+    }
+
+    fn serve(&self, broker: Broker) -> Served {
+        let options = KafkaOptions::new().advertise(self.address.clone());
+        let server = options.bind(&broker, "127.0.0.1:0").unwrap();
+        *self.target.lock().unwrap() = Some(server.address());
+        Served { broker, server }
+    }
+
+    fn set(&self, rule: impl FnMut(u16, &mut Vec<u8>) -> bool + Send + 'static) {
+        *self.rule.lock().unwrap() = Box::new(rule);
+    }
+}
+
+fn read_frame(mut socket: &TcpStream) -> io::Result<Vec<u8>> {
+    let mut frame = vec![0; 4];
+    socket.read_exact(&mut frame)?;
+    frame.resize(
+        4 + u32::from_be_bytes(frame[..4].try_into().unwrap()) as usize,
+        0,
+    );
+    socket.read_exact(&mut frame[4..]).map(|()| frame)
+}
+
+fn forward(client: TcpStream, server: TcpStream, rule: Arc<Mutex<Rule>>) {
+    let (keys, asked) = std::sync::mpsc::channel();
+    let sockets = Arc::new([client, server]);
+    sockets.iter().for_each(|it| it.set_nodelay(true).unwrap());
+    let own = sockets.clone();
+    thread::spawn(move || {
+        while let Ok(frame) = read_frame(&own[0])
+            && keys.send(u16::from_be_bytes([frame[4], frame[5]])).is_ok()
+            && (&own[1]).write_all(&frame).is_ok()
+        {}
+        let _ = own[1].shutdown(Shutdown::Both);
+    });
+    thread::spawn(move || {
+        while let Ok(mut frame) = read_frame(&sockets[1])
+            && rule.lock().unwrap()(asked.recv().unwrap(), &mut frame)
+            && (&sockets[0]).write_all(&frame).is_ok()
+        {}
+        let _ = sockets[0].shutdown(Shutdown::Both);
+    });
+}
+
+fn in_memory() -> Broker {
+    Broker::options().open_in_memory().unwrap()
+}
+
+#[test]
+fn lost_responses_neither_lose_nor_repeat_nor_reorder_records() -> Result<()> {
+    let proxy = Proxied::new();
+    let served = proxy.serve(in_memory());
+    let broker = Broker::connect(&proxy.address)?;
+    // Small batches, so that several are in flight.
+    let options = TopicOptions::new().partitions(2).batch_bytes_max(2000);
+    let topic = broker.create_topic("t", options)?;
+    let (mut random, lost) = (fastrand::Rng::with_seed(1), Arc::new(AtomicU64::new(0)));
+    let counted = lost.clone();
+    proxy.set(move |key, _| {
+        let is_lost = random.u32(..12) == 0;
+        counted.fetch_add(u64::from(is_lost && key == PRODUCE), SeqCst);
+        !is_lost
+    });
+    let (producer, mut count) = (broker.producer().build()?, 0);
+    while lost.load(SeqCst) < 10 {
+        let send = |number: u64| {
+            producer.send_to(
+                &topic,
+                (number % 2) as u32,
+                Record::new(&(number / 2).to_string()),
+            )
+        };
+        let receipts = (count..count + 400).map(send).collect::<Result<Vec<_>>>()?;
+        for receipt in receipts {
+            assert_eq!(receipt.wait()?.offset(), count / 2);
+            count += 1;
+        }
+    }
+    for number in 0..2 {
+        assert_eq!(
+            values(&served.broker.topic("t")?.partition(number)?),
+            numbers(0..count / 2)
+        );
+    }
+    let mut member = broker
+        .consumer()
+        .group("g")
+        .subscribe(["t"])
+        .poll_records_max(50)
+        .build()?;
+    let mut next_offsets = [0; 2];
+    while next_offsets != [count / 2; 2] {
+        let records = member.poll(LONG)?;
+        assert!(!records.is_empty());
+        for record in &records {
+            assert_eq!(record.offset(), next_offsets[record.partition() as usize]);
+            next_offsets[record.partition() as usize] += 1;
+        }
+        drop(member.commit());
+    }
+    member.close()?;
+    let group = served.broker.describe_group("g")?;
+    assert!(group.partitions.iter().all(|it| it.lag() == Some(0)));
+    Ok(())
+}
+
+#[test]
+fn batches_are_pipelined_and_small_ones_are_put_together() -> Result<()> {
+    let proxy = Proxied::new();
+    let served = proxy.serve(in_memory());
+    let broker = Broker::connect(&proxy.address)?;
+    let log = broker
+        .create_topic("t", TopicOptions::new())?
+        .partition(0)?;
+    let stored = served.broker.topic("t")?.partition(0)?;
+    let (permits, gate) = std::sync::mpsc::channel();
+    proxy.set(move |key, _| key != PRODUCE || gate.recv().is_ok());
+    let large = [Record::new(&[7; 300_000])];
+    (0..8).for_each(|_| drop(log.append(large)));
+    (0..1000).for_each(|_| drop(log.append([Record::new("small")])));
+    // A partition gets one batch until it is known to have the producer, and then five at a time.
+    for (responses, end) in [(0, 1), (1, 6), (2, 8), (1, 1008)] {
+        (0..responses).for_each(|_| permits.send(()).unwrap());
+        wait_until("the batches have arrived", || {
+            stored.log_end_offset() >= end
+        });
+        assert_eq!(stored.log_end_offset(), end);
+    }
+    (0..5).for_each(|_| permits.send(()).unwrap());
+    log.flush().wait()
+}
+
+#[test]
+fn an_outage_ends_in_an_error_that_says_what_is_known() -> Result<()> {
+    let proxy = Proxied::new();
+    let served = proxy.serve(in_memory());
+    served
+        .broker
+        .create_topic("t", TopicOptions::new().partitions(2))?;
+    let broker = ClientOptions::new()
+        .timeout(Duration::from_secs(3))
+        .connect(&proxy.address)?;
+    let (topic, producer) = (broker.topic("t")?, broker.producer().build()?);
+    let send = |partition, value: &str| producer.send_to(&topic, partition, Record::new(value));
+    let mut consumer = broker.consumer().assign([("t", 1)]).build()?;
+    // The outage begins when the broker has stored a record.
+    let mut is_down = false;
+    proxy.set(move |key, _| {
+        is_down |= key == PRODUCE;
+        !is_down
+    });
+    let unknown = send(0, "stored")?;
+    let stored = served.broker.topic("t")?.partition(0)?;
+    wait_until("the record is stored", || stored.log_end_offset() == 1);
+    let unsent = send(1, "unsent")?;
+    assert!(consumer.poll(Duration::from_millis(100))?.is_empty());
+    assert_eq!(kind(broker.topics()), ErrorKind::Unavailable);
+    assert_eq!(kind(unknown.wait()), ErrorKind::OutcomeUnknown);
+    assert_eq!(kind(unsent.wait()), ErrorKind::Unavailable);
+    assert_eq!(kind(send(0, "overtakes")), ErrorKind::OutcomeUnknown);
+    assert_eq!(
+        kind(Broker::connect(&proxy.address)),
+        ErrorKind::Unavailable
+    );
+
+    proxy.set(|_, _| true);
+    while producer.flush().wait().is_err() {}
+    // With the old sequence, the broker would take this for a repeat.
+    send(0, "later")?.wait()?;
+    assert_eq!(values(&stored), ["stored", "later"]);
+    send(1, "later")?.wait()?;
+    assert_eq!(consumer.poll(LONG)?.first().unwrap().value(), b"later");
+    Ok(())
+}
+
+#[test]
+fn a_producer_and_a_member_go_on_after_a_power_cut_of_the_broker() -> Result<()> {
+    let (proxy, disk) = (Proxied::new(), SimDisk::new(1));
+    let served = proxy.serve(Broker::options().open_in(disk.root())?);
+    let broker = Broker::connect(&proxy.address)?;
+    let log = broker
+        .create_topic("t", TopicOptions::new())?
+        .partition(0)?;
+    let mut member = broker.consumer().group("g").subscribe(["t"]).build()?;
+    log.append([Record::new("kept")]).wait()?;
+    assert_eq!(member.poll(LONG)?.len(), 1);
+    member.commit().wait()?;
+    // The broker forgets a batch that it has acknowledged, as it can at the level `Written`.
+    let before = disk.after_power_cut();
+    log.append([Record::new("lost")]).wait()?;
+    drop(served);
+    let receipt = log.append([Record::new("new")]);
+    let _served = proxy.serve(Broker::options().open_in(before.root())?);
+    assert_eq!(receipt.wait()?.offset(), 1);
+    assert_eq!(values(&log), ["kept", "new"]);
+    // The new coordinator does not know the member, which joins again and resumes at its commit.
+    broker.maintain();
+    assert_eq!(member.poll(LONG)?.first().unwrap().value(), b"new");
+    member.commit().wait()
+}
+
+#[test]
+fn damaged_responses_cause_no_panic() -> Result<()> {
+    let proxy = Proxied::new();
+    let served = proxy.serve(in_memory());
+    let topic = served.broker.create_topic("t", TopicOptions::new())?;
+    topic.partition(0)?.append([Record::new("x"); 3]).wait()?;
+    let work = || {
+        let broker = ClientOptions::new()
+            .timeout(Duration::from_secs(1))
+            .connect(&proxy.address)?;
+        let log = broker.topic("t")?.partition(0)?;
+        log.append([Record::new("x")]).wait()?;
+        log.read(0)
+            .until(3)
+            .try_for_each(|records| records.map(drop))?;
+        broker.reset_group_offsets("g", [(("t", 0), 1)])?;
+        broker.describe_group("g").map(drop)
+    };
+    for seed in 0..30 {
+        let (mut random, mut countdown) = (fastrand::Rng::with_seed(seed), seed % 15);
+        proxy.set(move |_, frame| {
+            if countdown == 0 {
+                let position = random.usize(4..frame.len());
+                frame[position] ^= 1 << random.u32(..8);
+            }
+            countdown = countdown.wrapping_sub(1);
+            true
+        });
+        if let Err(error) = work() {
+            assert_ne!(error.kind(), ErrorKind::Poisoned, "seed {seed}: {error}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn wrong_addresses_and_timeouts_are_refused() {
+    for addresses in ["", "kafka", "kafka:9092,", "kafka:0"] {
+        assert_eq!(kind(Broker::connect(addresses)), ErrorKind::InvalidInput);
+    }
+    let hasty = ClientOptions::new().timeout(Duration::ZERO);
+    assert_eq!(kind(hasty.connect("kafka:9092")), ErrorKind::InvalidInput);
+    let served = Served::new(KafkaOptions::new());
+    // Nothing listens at the port 1.
+    Broker::connect(format!("127.0.0.1:1, {}", served.server.address())).unwrap();
+}
