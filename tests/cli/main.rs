@@ -2,6 +2,7 @@
 //! kills.
 #![allow(unreachable_pub, reason = "nothing outside can use a test")]
 
+mod bootstrap;
 #[cfg(feature = "cluster")]
 mod cluster;
 mod commands;

@@ -70,7 +70,8 @@ pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome
     let scratch = Scratch(data.path()?.join(format!("~bench-{}", std::process::id())));
     let broker = DataDirectory {
         path: Some(scratch.0.clone()),
-        ..*data
+        write_mode: data.write_mode,
+        bootstrap: Default::default(),
     }
     .create()?;
     let value = vec![b'x'; options.record_bytes as usize];

@@ -76,7 +76,25 @@ pub const TOPIC_GONE: Advice = Advice(
 );
 pub const LOCKED: Advice = Advice(
     1,
-    "wait for that process, or stop it; consume, list, describe, dump and verify work beside it",
+    "wait for that process, stop it, or name its address with --bootstrap if it serves Kafka's \
+     clients; consume, list, describe, dump and verify work beside it",
+);
+pub const NEEDS_DIRECTORY: Advice = Advice(
+    2,
+    "run it where the files are, with --dir DIR instead of --bootstrap",
+);
+pub const CONNECTION_SETTINGS: Advice = Advice(
+    2,
+    "see the options for running brokers with `annals --help`",
+);
+pub const DENIED: Advice = Advice(
+    1,
+    "check --trust, --user, --mechanism and ANNALS_PASSWORD, and what this user may do",
+);
+pub const OLD_BROKER: Advice = Advice(1, "use a broker of annals, or of Apache Kafka 4 or later");
+pub const GROUP_IN_USE: Advice = Advice(
+    1,
+    "stop its members, which `annals group describe` lists, or name another group",
 );
 pub const GROUP_MOVED: Advice =
     Advice(1, "see where the group is now with `annals group describe`");
@@ -264,6 +282,14 @@ pub fn forcible(error: annals::Error) -> Failure {
     }
 }
 
+/// For `map_err`, after a change of a group that only works without members.
+pub fn of_group(otherwise: impl Fn(annals::Error) -> Failure) -> impl Fn(annals::Error) -> Failure {
+    move |error| match error.kind() {
+        ErrorKind::Conflict => Failure::new(GROUP_IN_USE, error),
+        _ => otherwise(error),
+    }
+}
+
 /// The message of a refusal, without its last sentence if that says which method to call.
 fn reason(error: &annals::Error) -> String {
     let message = error.to_string();
@@ -297,7 +323,9 @@ impl From<annals::Error> for Failure {
             {
                 OF_CLUSTER
             }
+            ErrorKind::Unsupported if error.to_string().contains("Kafka 4") => OLD_BROKER,
             ErrorKind::Unsupported => UNSUPPORTED,
+            ErrorKind::PermissionDenied => DENIED,
             ErrorKind::Unavailable | ErrorKind::OutcomeUnknown => BROKERS,
             _ => DISK,
         };

@@ -2,10 +2,10 @@
 
 use super::DataDirectory;
 use super::consume::check_position;
-use super::failure::{Failure, Failures, NO_GROUP, NO_PARTITION, Outcome, missing};
+use super::failure::{Failure, Failures, NO_GROUP, NO_PARTITION, Outcome, missing, of_group};
 use super::output::{Listing, Output, cell};
 use super::values::{parse_position, partition_number};
-use annals::{Broker, GroupPartition, StartAt, TopicPartition};
+use annals::{Broker, GroupPartition, GroupState, MemberDescription, StartAt, TopicPartition};
 use clap::Subcommand;
 use serde::Serialize;
 use std::fmt;
@@ -25,7 +25,7 @@ With --format json, each group has its lag and its partitions, as in `annals gro
   annals group describe billing
 
 This works while another process has the directory open. Only that process knows the state and the
-members of the group, so they are shown as unknown.")]
+members of the group, so they are shown as unknown, unless --bootstrap names its address.")]
     Describe {
         /// The name of the group.
         group: String,
@@ -114,14 +114,15 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
             let offsets = partitions.iter().map(|partition| (partition.clone(), *to));
             broker
                 .reset_group_offsets(group, offsets)
-                .map_err(missing(NO_PARTITION))?;
+                .map_err(of_group(missing(NO_PARTITION)))?;
             let mut rows = broker.describe_group(group)?.partitions;
             rows.retain(|row| partitions.contains(&row.partition));
             broker.close()?;
             listing.print(out, &NewOffsets(rows.iter().map(Row::from).collect()))?;
         }
         Command::Delete { group } => {
-            data.change(|broker| broker.delete_group(group).map_err(missing(NO_GROUP)))?;
+            let refusal = of_group(missing(NO_GROUP));
+            data.change(|broker| broker.delete_group(group).map_err(refusal))?;
             writeln!(out, "deleted group {group}")?;
         }
     }
@@ -140,16 +141,30 @@ impl fmt::Display for Groups {
     }
 }
 
-/// Null in JSON. Only the process that has the directory open for writing knows this.
 #[derive(Serialize)]
-struct Unknown;
+struct Member {
+    member_id: String,
+    client_id: String,
+    partitions: Vec<String>,
+}
+
+impl From<&MemberDescription> for Member {
+    fn from(member: &MemberDescription) -> Self {
+        Self {
+            member_id: member.member_id.clone(),
+            client_id: member.client_id.to_string(),
+            partitions: member.partitions.iter().map(ToString::to_string).collect(),
+        }
+    }
+}
 
 /// The result of `group describe`.
 #[derive(Serialize)]
 struct Group {
     name: String,
-    state: Unknown,
-    members: Unknown,
+    /// Only the process that has the directory open for writing knows the state and the members.
+    state: Option<&'static str>,
+    members: Option<Vec<Member>>,
     /// The sum of the lags. `None` if the lag of a partition is unknown.
     lag: Option<u64>,
     partitions: Vec<Row>,
@@ -158,10 +173,16 @@ struct Group {
 impl Group {
     fn describe(broker: &Broker, name: &str) -> Outcome<Self> {
         let group = broker.describe_group(name).map_err(missing(NO_GROUP))?;
+        let state = match group.state {
+            GroupState::Empty => Some("empty"),
+            GroupState::CompletingRebalance => Some("rebalancing"),
+            GroupState::Stable => Some("stable"),
+            _ => None,
+        };
         Ok(Self {
             name: name.to_owned(),
-            state: Unknown,
-            members: Unknown,
+            state,
+            members: state.map(|_| group.members.iter().map(Member::from).collect()),
             lag: group.partitions.iter().map(GroupPartition::lag).sum(),
             partitions: group.partitions.iter().map(Row::from).collect(),
         })
@@ -170,8 +191,17 @@ impl Group {
 
 impl fmt::Display for Group {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(out, "state\tunknown\nmembers\tunknown\n")?;
-        writeln!(out, "partition\tcommitted\tlog end\tlag")?;
+        writeln!(out, "state\t{}", self.state.unwrap_or("unknown"))?;
+        match &self.members {
+            None => writeln!(out, "members\tunknown")?,
+            Some(members) => writeln!(out, "members\t{}", members.len())?,
+        }
+        for member in self.members.iter().flatten() {
+            // Clients choose their ids, which must not control a terminal.
+            let id = member.member_id.escape_debug();
+            writeln!(out, "member\t{id}\t{}", member.partitions.join(" "))?;
+        }
+        writeln!(out, "\npartition\tcommitted\tlog end\tlag")?;
         for row in &self.partitions {
             let numbers = [row.committed, row.log_end_offset, row.lag].map(cell);
             writeln!(

@@ -4,6 +4,7 @@
 
 mod backup;
 mod bench;
+mod bootstrap;
 #[cfg(feature = "cluster")]
 mod cluster;
 mod consume;
@@ -21,10 +22,11 @@ mod topic;
 mod values;
 
 use annals::{Broker, BrokerOptions, Maintenance, disk};
+use bootstrap::Bootstrap;
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use failure::{
-    Failure, NO_DATA, NO_DIRECTORY, OF_CLUSTER, Outcome, SINGLE_PARTITION, UNFINISHED_BACKUP,
-    missing,
+    Failure, NEEDS_DIRECTORY, NO_DATA, NO_DIRECTORY, OF_CLUSTER, Outcome, SINGLE_PARTITION,
+    UNFINISHED_BACKUP, missing,
 };
 use output::Output;
 use std::io::{self, Write};
@@ -40,7 +42,8 @@ const OUTPUT_BYTES: usize = 256 << 10;
 ///
 /// Commands that only read (list, describe, consume without a group, dump, verify, backup, and serve
 /// with only --http) take no lock. They work while a service is running, and never keep one from
-/// starting.
+/// starting. With --bootstrap, the commands for topics, records and groups work on running brokers
+/// instead.
 ///
 /// Exit codes: 0 success, 1 the operation failed, 2 wrong usage, 3 damage was found.
 #[derive(Debug, Parser)]
@@ -55,7 +58,8 @@ const OUTPUT_BYTES: usize = 256 << 10;
   annals topic create orders --partitions 3
   printf 'alice:42\\nbob:7\\n' | annals produce orders --key-separator :
   annals consume orders --last 10 --format json
-  annals verify")]
+    annals verify
+  annals --bootstrap localhost:9092 topic list")]
 struct Arguments {
     #[command(flatten)]
     data: DataDirectory,
@@ -153,6 +157,13 @@ fn print_events(arguments: &Arguments) {
 }
 
 fn run(Arguments { data, command, .. }: &Arguments, out: &mut Output) -> Outcome {
+    let can_connect = matches!(
+        command,
+        Command::Topic(_) | Command::Produce(_) | Command::Consume(_) | Command::Group(_)
+    );
+    if !can_connect {
+        data.refuse_bootstrap()?;
+    }
     match command {
         Command::Topic(command) => topic::run(command, data, out),
         Command::Produce(options) => produce::run(options, data, out),
@@ -189,7 +200,7 @@ fn wrong_usage(subcommand: &str, message: &str) -> ! {
         .exit()
 }
 
-/// The data directory, and how to open it.
+/// The data directory and how to open it, or the brokers that replace it.
 #[derive(Args, Debug)]
 struct DataDirectory {
     /// The data directory.
@@ -212,6 +223,9 @@ struct DataDirectory {
         help_heading = "All commands"
     )]
     write_mode: WriteMode,
+
+    #[command(flatten)]
+    bootstrap: Bootstrap,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -223,7 +237,28 @@ enum WriteMode {
 }
 
 impl DataDirectory {
+    fn refuse_bootstrap(&self) -> Outcome {
+        if self.bootstrap.is_given() {
+            let message = "this command works only on a data directory";
+            return Err(Failure::new(NEEDS_DIRECTORY, message));
+        }
+        Ok(())
+    }
+
+    /// The directory of a topic. `None` with `--bootstrap`.
+    fn files_of(&self, topic: &str) -> Option<PathBuf> {
+        Some(self.path().ok()?.join(topic))
+    }
+
+    /// Connects to the brokers, or else calls `open` with the directory.
+    fn connect_or(&self, open: impl FnOnce(&Path) -> annals::Result<Broker>) -> Outcome<Broker> {
+        let connected = self.bootstrap.connect();
+        connected.unwrap_or_else(|| open(self.path()?).map_err(directory_error))
+    }
+
     fn path(&self) -> Outcome<&Path> {
+        self.refuse_bootstrap()?;
+
         self.path
             .as_deref()
             .ok_or_else(|| Failure::new(NO_DIRECTORY, "no data directory was named"))
@@ -239,24 +274,29 @@ impl DataDirectory {
 
     /// Opens the directory for writing, and creates it if it does not exist.
     fn create(&self) -> Outcome<Broker> {
-        self.options().open(self.path()?).map_err(directory_error)
+        self.connect_or(|path| self.options().open(path))
     }
 
     /// Opens the directory for a short change. Fails at once if another process has the lock.
     fn open_without_waiting(&self) -> Outcome<Broker> {
         let options = self.options().maintenance(Maintenance::Manual);
-        options.open(self.path()?).map_err(directory_error)
+        self.connect_or(|path| options.open(path))
     }
 
     /// Opens an existing directory for writing.
     fn open(&self) -> Outcome<Broker> {
-        // Check first, so that a mistyped path does not become a new directory.
-        self.check_is_data(&self.read()?)?;
+        if !self.bootstrap.is_given() {
+            // Check first, so that a mistyped path does not become a new directory.
+            self.check_is_data(&self.read()?)?;
+        }
         self.create()
     }
 
     /// Refuses a directory that no broker has written to. For example, its disk is not mounted.
     fn check_is_data(&self, broker: &Broker) -> Outcome {
+        if self.bootstrap.is_given() {
+            return Ok(());
+        }
         let path = self.path()?;
         if !path.join("~lock").exists() && broker.topics()?.is_empty() {
             return Err(Failure::new(
@@ -277,7 +317,7 @@ impl DataDirectory {
 
     /// Opens an existing directory for reading. Another process may write to it.
     fn read(&self) -> Outcome<Broker> {
-        Broker::open_read_only(self.path()?).map_err(directory_error)
+        self.connect_or(|path| Broker::open_read_only(path))
     }
 }
 

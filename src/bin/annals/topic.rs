@@ -306,6 +306,8 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
             }
         })?,
         Command::Compact { name } => {
+            data.refuse_bootstrap()?;
+
             let (before, after) = data.change(|broker| {
                 let topic = user_topic(broker, name)?;
                 let (mut before, mut after) = (0, 0);
@@ -342,8 +344,8 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
             confirmation.ask(&format!("{which} of {place}"))?;
             let count = data.change(|broker| {
                 // The topic may have been replaced while the user was asked.
-                same_topic(&viewer, &topic)?;
-                delete_records(&broker.topic(name)?, *partition, *before)
+                let topic = same_topic(broker, &topic)?;
+                delete_records(data, &topic, *partition, *before)
             })?;
             writeln!(out, "deleted {} of {place}", count_of(count, "record"))?;
         }
@@ -363,11 +365,16 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
                 .then(|| user_topic(&viewer, name))
                 .transpose()?;
             let damaged = format!("topic {name} (its settings are damaged)");
-            confirmation.ask(&topic.as_ref().map_or(damaged.clone(), with_size))?;
+            confirmation.ask(
+                &topic
+                    .as_ref()
+                    .map_or(damaged.clone(), |topic| with_size(data, topic)),
+            )?;
             let deleted = data.change(|broker| {
                 // The topic may have been replaced or filled while the user was asked.
+                let viewer = data.read()?;
                 let what = match &topic {
-                    Some(topic) => with_size(&same_topic(&viewer, topic)?),
+                    Some(topic) => with_size(data, &same_topic(&viewer, topic)?),
                     None if has_damaged_settings() => damaged,
                     None => {
                         let message = format!("topic {name} has changed meanwhile: try again");
@@ -388,7 +395,12 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
 }
 
 /// Deletes and erases the records before an offset, or all. Returns the number of offsets.
-fn delete_records(topic: &Topic, partition: Option<u32>, before: Option<u64>) -> Outcome<u64> {
+fn delete_records(
+    data: &DataDirectory,
+    topic: &Topic,
+    partition: Option<u32>,
+    before: Option<u64>,
+) -> Outcome<u64> {
     let numbers = partition.map_or(0..=topic.partition_count() - 1, |only| only..=only);
     let logs = numbers.map(|number| topic.partition(number));
     let logs = logs.collect::<annals::Result<Vec<_>>>()?;
@@ -396,7 +408,10 @@ fn delete_records(topic: &Topic, partition: Option<u32>, before: Option<u64>) ->
     for log in logs {
         let start = log.log_start_offset();
         count += log.delete_records(before.unwrap_or(log.log_end_offset()))? - start;
-        log.compact()?;
+        // Running brokers erase the records in their own time.
+        if !data.bootstrap.is_given() {
+            log.compact()?;
+        }
     }
     Ok(count)
 }
@@ -412,8 +427,8 @@ pub fn user_topic(broker: &Broker, name: &str) -> Outcome<Topic> {
 }
 
 /// For example `topic orders (3 partitions, 1,000 records, 1.5 MiB)`.
-fn with_size(topic: &Topic) -> String {
-    let summary = Summary::of(topic, &read_partitions(topic));
+fn with_size(data: &DataDirectory, topic: &Topic) -> String {
+    let summary = Summary::of(topic, &read_partitions(data, topic));
     format!("topic {} ({})", topic.name(), summary.cells().join(", "))
 }
 
@@ -432,7 +447,7 @@ fn summarize(
         match broker.topic(&name) {
             Ok(topic) if !is_listed(&topic) => {}
             Ok(topic) => {
-                let partitions = read_partitions(&topic);
+                let partitions = read_partitions(data, &topic);
                 // The topic may have been deleted meanwhile.
                 if broker.topic(&name).is_ok_and(|now| now.id() == topic.id()) {
                     topics.push(Summary::of(&topic, &partitions));
@@ -454,13 +469,14 @@ fn summarize(
 }
 
 fn describe(name: &str, listing: Listing, data: &DataDirectory, out: &mut Output) -> Outcome {
-    let topic = data.read()?.topic(name)?;
+    let broker = data.read()?;
+    let topic = broker.topic(name)?;
     let description = Description {
         name,
         id: format!("{:032x}", topic.id()),
-        files: data.path()?.join(name).display().to_string(),
+        files: data.files_of(name).map(|path| path.display().to_string()),
         settings: topic.options().into(),
-        partitions: read_partitions(&topic),
+        partitions: read_partitions(data, &topic),
     };
     let mut failures = Failures::default();
     for error in description
@@ -522,11 +538,11 @@ impl Summary {
         if let Some(count) = self.partition_count {
             cells.push(count_of(count.into(), "partition"));
         }
-        if let Some((count, bytes)) = self.record_count.zip(self.disk_bytes) {
+        if let Some(count) = self.record_count {
             let is_estimate = self.is_compacted == Some(true) && count > 0;
             let bound = if is_estimate { "up to " } else { "" };
             cells.push(format!("{bound}{}", count_of(count, "record")));
-            cells.push(show_bytes(bytes));
+            cells.extend(self.disk_bytes.map(show_bytes));
         } else {
             cells.push(why_unknown(self.error.as_ref()));
         }
@@ -549,7 +565,7 @@ fn why_unknown(error: Option<impl fmt::Display>) -> String {
 struct Description<'a> {
     name: &'a str,
     id: String,
-    files: String,
+    files: Option<String>,
     settings: ShownSettings,
     partitions: Vec<PartitionRow>,
 }
@@ -627,7 +643,8 @@ fn as_message<S: Serializer>(error: &Option<annals::Error>, to: S) -> Result<S::
     error.as_ref().map(ToString::to_string).serialize(to)
 }
 
-fn read_partitions(topic: &Topic) -> Vec<PartitionRow> {
+fn read_partitions(data: &DataDirectory, topic: &Topic) -> Vec<PartitionRow> {
+    let has_files = !data.bootstrap.is_given();
     let read = |partition| {
         let result = topic.partition(partition).and_then(|log| log.stats());
         let stats = result.as_ref().ok();
@@ -636,11 +653,11 @@ fn read_partitions(topic: &Topic) -> Vec<PartitionRow> {
             log_start_offset: stats.map(|stats| stats.log_start_offset),
             durable_offset: stats.map(|stats| stats.durable_offset),
             log_end_offset: stats.map(|stats| stats.log_end_offset),
-            disk_bytes: stats.map(|stats| stats.disk_bytes),
+            disk_bytes: stats.filter(|_| has_files).map(|stats| stats.disk_bytes),
             // In a cluster, only other brokers may have the partition. That is not an error.
             error: result
                 .err()
-                .filter(|error| error.kind() != ErrorKind::Unavailable),
+                .filter(|error| !has_files || error.kind() != ErrorKind::Unavailable),
         }
     };
     (0..topic.partition_count()).map(read).collect()
@@ -691,16 +708,17 @@ impl fmt::Display for Description<'_> {
             ("timestamps", timestamps),
             ("durability", durability),
             ("read-level", read_level),
-            ("files", &self.files),
+            ("files", self.files.as_deref().unwrap_or("on the brokers")),
         ] {
             writeln!(out, "{name}\t{value}")?;
         }
         writeln!(out, "\npartition\tlog start\tdurable\tlog end\tsize")?;
         for row in &self.partitions {
             let offsets = [row.log_start_offset, row.durable_offset, row.log_end_offset].map(cell);
-            let size = row
-                .disk_bytes
-                .map_or_else(|| why_unknown(row.error.as_ref()), show_bytes);
+            let size = match row.log_end_offset {
+                Some(_) => cell(row.disk_bytes.map(show_bytes)),
+                None => why_unknown(row.error.as_ref()),
+            };
             writeln!(out, "{}\t{}\t{size}", row.partition, offsets.join("\t"))?;
         }
         Ok(())

@@ -4,7 +4,7 @@
 //! can go to an `annals produce` on the same data directory.
 
 use crate::DataDirectory;
-use crate::failure::{Failure, Failures, GROUP_MOVED, LOCKED, OUTPUT, Outcome};
+use crate::failure::{Failure, Failures, GROUP_MOVED, LOCKED, OUTPUT, Outcome, of_group};
 use crate::output::Output;
 use crate::system;
 use annals::{Broker, Compaction, Consumer, ErrorKind, StartAt, Topic};
@@ -34,7 +34,8 @@ pub struct Commits<'a> {
     committed: Offsets,
     last_attempt: Instant,
     /// Keeps a second `consume --group` from printing the same records. Brokers ignore this lock.
-    _topic_lock: File,
+    /// With `--bootstrap` there is none, and only a commit notices the second process.
+    _topic_lock: Option<File>,
 }
 
 impl<'a> Commits<'a> {
@@ -71,7 +72,8 @@ impl<'a> Commits<'a> {
         }
         receipts
             .into_iter()
-            .try_for_each(|receipt| receipt.wait())?;
+            .try_for_each(|receipt| receipt.wait())
+            .map_err(of_group(Failure::from))?;
         broker.close()?;
         commits.last_attempt = Instant::now();
         Ok(commits)
@@ -160,7 +162,8 @@ impl<'a> Commits<'a> {
         }
         receipts
             .into_iter()
-            .try_for_each(|receipt| receipt.wait())?;
+            .try_for_each(|receipt| receipt.wait())
+            .map_err(of_group(Failure::from))?;
         self.committed.clone_from(printed);
         Ok(broker.close()?)
     }
@@ -172,11 +175,13 @@ impl<'a> Commits<'a> {
     }
 }
 
-fn lock_topic(data: &DataDirectory, topic: &Topic) -> Outcome<File> {
-    let path = data.path()?.join(topic.name());
+fn lock_topic(data: &DataDirectory, topic: &Topic) -> Outcome<Option<File>> {
+    let Some(path) = data.files_of(topic.name()) else {
+        return Ok(None);
+    };
     let lock = system::try_lock_topic(&path)
         .map_err(|error| annals::Error::from(error).at(path.display()))?;
-    lock.ok_or_else(|| {
+    lock.map(Some).ok_or_else(|| {
         let message = format!("another `annals consume --group` reads {}", topic.name());
         Failure::new(LOCKED, message)
     })

@@ -13,7 +13,7 @@ use super::system::{is_pipe, refuse_closed_pipe};
 use super::values::{RecordFormat, parse_position, partition_number};
 use super::{DataDirectory, wrong_usage};
 use annals::{Broker, ErrorKind, Partition, RecordRef, Records, StartAt, Timestamp, Topic};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use commits::{Commits, Offsets};
 use indicatif::ProgressBar;
 use source::Source;
@@ -49,7 +49,7 @@ are in order. --last also merges the partitions by time.
 
 With --group, the command resumes where the group has stopped, and commits what it has printed.
 --from counts only for partitions for which the group has committed nothing. A commit needs the
-lock of the data directory, so this does not work while a service is running.")]
+lock of the data directory, so beside a running service this works only with --bootstrap.")]
 pub struct Options {
     /// The topic to read.
     topic: String,
@@ -89,6 +89,10 @@ pub struct Options {
     #[arg(short, long)]
     follow: bool,
 
+    /// Which records of transactions are printed.
+    #[arg(long, value_name = "LEVEL", default_value = "read-committed")]
+    isolation: Isolation,
+
     /// How a record is printed.
     #[arg(long, value_name = "FORMAT", default_value = "value")]
     format: RecordFormat,
@@ -96,6 +100,23 @@ pub struct Options {
     /// The text between key and value with --format key-value [default: a tab].
     #[arg(long, value_name = "SEP")]
     key_separator: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Isolation {
+    /// Skip aborted records, and stop or wait at the first open transaction.
+    ReadCommitted,
+    /// Also print the records of open and aborted transactions.
+    ReadUncommitted,
+}
+
+impl From<Isolation> for annals::Isolation {
+    fn from(isolation: Isolation) -> Self {
+        match isolation {
+            Isolation::ReadCommitted => Self::ReadCommitted,
+            Isolation::ReadUncommitted => Self::ReadUncommitted,
+        }
+    }
 }
 
 impl Options {
@@ -442,20 +463,29 @@ impl Consumption<'_> {
 
     /// Begins to read a partition, unless it is damaged.
     fn add(&mut self, number: u32, start: StartAt) -> Outcome {
-        let directory = self
-            .data
-            .path()?
-            .join(self.topic.name())
-            .join(number.to_string());
+        let files = self.data.files_of(self.topic.name());
+        let directory = files.map(|files| files.join(number.to_string()));
         let source = self.topic.partition(number).and_then(|log| {
-            let log_end = log.log_end_offset();
+            let log_end = match directory {
+                Some(_) => log.log_end_offset(),
+                // This fails if the brokers do not respond.
+                None => log.stats()?.log_end_offset,
+            };
             let start = offset_of(start, &log, log_end)?;
+            if directory.is_none() && start > log_end {
+                // A reader that begins behind its own end would not ask the brokers.
+                let name = self.topic.name();
+                let message = format!("{name}-{number} ends at offset {log_end}, before {start}");
+                return Err(annals::Error::new(ErrorKind::OutOfRange, message));
+            }
+
             let until = self.options.until.unwrap_or(StartAt::Latest);
             let end = offset_of(until, &log, log_end)?.min(log_end);
             Ok(Source::new(
                 log,
                 directory,
                 self.topic.options().read_level,
+                self.options.isolation.into(),
                 start,
                 end,
             ))

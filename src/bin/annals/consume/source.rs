@@ -1,7 +1,7 @@
 //! Reads one partition, without the lock of the data directory.
 
 use crate::failure::warn;
-use annals::{Durability, ErrorKind, Partition, Reader, RecordRef, Records, Timestamp};
+use annals::{Durability, ErrorKind, Isolation, Partition, Reader, RecordRef, Records, Timestamp};
 use indicatif::ProgressBar;
 use std::collections::VecDeque;
 use std::fs;
@@ -16,8 +16,10 @@ use std::path::{Path, PathBuf};
 /// lock and changes no file.
 pub struct Source {
     pub log: Partition,
-    directory: PathBuf,
+    /// `None` if a running broker has the files.
+    directory: Option<PathBuf>,
     read_level: Durability,
+    isolation: Isolation,
     /// `None` only while its options are changed.
     reader: Option<Reader>,
     /// The offset after the last record that was printed or skipped.
@@ -31,16 +33,18 @@ pub struct Source {
 impl Source {
     pub fn new(
         log: Partition,
-        directory: PathBuf,
+        directory: Option<PathBuf>,
         read_level: Durability,
+        isolation: Isolation,
         start: u64,
         end: u64,
     ) -> Self {
         Self {
-            reader: Some(log.read(start)),
+            reader: Some(log.read(start).isolation(isolation)),
             log,
             directory,
             read_level,
+            isolation,
             next_offset: start,
             end,
             has_synced: None,
@@ -49,7 +53,7 @@ impl Source {
 
     pub fn seek(&mut self, offset: u64) {
         self.next_offset = offset;
-        self.reader = Some(self.log.read(offset));
+        self.reader = Some(self.log.read(offset).isolation(self.isolation));
     }
 
     /// Returns the next records before the offset `end`, if there are any.
@@ -72,10 +76,13 @@ impl Source {
 
     /// Returns whether all records before `self.end` are on the disk.
     fn sync(&mut self) -> bool {
+        let Some(directory) = &self.directory else {
+            return false;
+        };
         *self.has_synced.get_or_insert_with(|| {
-            let synced = sync_files(&self.directory);
+            let synced = sync_files(directory);
             if let Err(error) = &synced {
-                let directory = self.directory.display();
+                let directory = directory.display();
                 warn(format_args!(
                     "{directory}: the last records are left out, because they cannot be synced: \
                      {error}"
