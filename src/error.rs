@@ -168,7 +168,7 @@ pub enum ErrorKind {
     Locked,
     /// The directory was opened for reading, or the file system refuses writes.
     ReadOnly,
-    /// A connected broker has refused the login or the call, or its certificate is not trusted.
+    /// A connected broker has refused the login or the call, or is not trusted.
     PermissionDenied,
     /// The disk is full, or the limit of `disk_bytes_max` is reached.
     ///
