@@ -1033,6 +1033,8 @@ impl World {
             .await
             .unwrap();
         world.append_to_all("orders", 1).await;
+        let has_topic = |number| world.broker(number).topic("orders").is_ok();
+        until("all have the topic", || (1..=3).all(has_topic)).await;
         world
     }
 
