@@ -148,7 +148,8 @@ fn facts(directory: &dyn Directory) -> BTreeSet<Fact> {
 
 /// Fails unless the simulated disk can leave the same facts after the same steps.
 fn assert_possible(steps: &[Step], mut facts_left: BTreeSet<Fact>) {
-    for seed in 0..20_000 {
+    // Most facts take a few seeds. A sector that is torn between two earlier writes takes very many.
+    for seed in 0..2_000_000 {
         let disk = SimDisk::new(seed);
         execute(steps, &*disk.root()).unwrap();
         for _ in 0..4 {
