@@ -453,22 +453,23 @@ impl Reads {
         });
         // In this order, so that none of these offsets is beyond a later one.
         let starts = self.list_offsets(node, ReadUncommitted, all(EARLIEST))?;
-        let records = self.list_offsets(node, ReadUncommitted, times)?;
         let stable_ends = self.list_offsets(node, ReadCommitted, all(LATEST))?;
         let ends = self.list_offsets(node, ReadUncommitted, all(LATEST))?;
+        // If no record is found, a consumer begins at the end. So the search has to cover that end.
+        let records = self.list_offsets(node, ReadUncommitted, times)?;
         let combine = |&(address, query): &(&Address, OffsetQuery)| {
             let key = (address.partition.topic.to_string(), address.index());
             let find = |list: &Listed| list.get(&key).cloned().unwrap_or_else(|| Err(unanswered()));
             let offset = |list| Ok::<_, Error>(find(list)?.ok_or_else(unanswered)?.0);
             let (log_start, stable_end) = (offset(&starts)?, offset(&stable_ends)?);
-            let found = match query {
+            let found: Option<(u64, i64)> = match query {
                 OffsetQuery::Ends => None,
                 OffsetQuery::Time(_) | OffsetQuery::MaxTimestamp => find(&records)?,
                 OffsetQuery::Last => (stable_end > log_start).then(|| (stable_end - 1, -1)),
             };
             Ok(Offsets {
                 log_start,
-                log_end: offset(&ends)?,
+                log_end: offset(&ends)?.max(found.map_or(0, |it| it.0 + 1)),
                 stable_end,
                 found,
             })

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 const PRODUCE: u16 = 0;
+const LIST_OFFSETS: u16 = 2;
 
 /// Decides for the API key of each response whether it gets through. Otherwise the connection ends.
 type Rule = Box<dyn FnMut(u16, &mut Vec<u8>) -> bool + Send>;
@@ -238,6 +239,33 @@ fn a_producer_and_a_member_go_on_after_a_power_cut_of_the_broker() -> Result<()>
     broker.maintain();
     assert_eq!(member.poll(LONG)?.first().unwrap().value(), b"new");
     member.commit().wait()
+}
+
+#[test]
+fn a_consumer_that_begins_at_a_time_gets_a_record_that_arrives_during_the_search() -> Result<()> {
+    let proxy = Proxied::new();
+    let served = proxy.serve(in_memory());
+    let options = TopicOptions::new().partitions(4);
+    let topic = served.broker.create_topic("t", options)?;
+    let broker = Broker::connect(&proxy.address)?;
+    // A search takes four requests. In each partition, the record arrives after another one.
+    for number in 0..4_u32 {
+        let (log, mut count) = (topic.partition(number)?, 0);
+        proxy.set(move |key, _| {
+            if key == LIST_OFFSETS {
+                if count == number {
+                    log.append([Record::new("x")]).wait().unwrap();
+                }
+                count += 1;
+            }
+            true
+        });
+        let start = annals::StartAt::Time(annals::Timestamp::from_millis(1000));
+        let options = broker.consumer().assign([("t", number)]);
+        let mut consumer = options.start_at(start).build()?;
+        assert_eq!(consumer.poll(LONG)?.len(), 1, "partition {number}");
+    }
+    Ok(())
 }
 
 #[test]
