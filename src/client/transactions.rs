@@ -2,7 +2,7 @@
 
 use crate::broker::{Broker, Holder, TransactionBackend};
 use crate::client::appends::{Appends, to_producer};
-use crate::client::errors::{check, is_unknown_topic, with_kind};
+use crate::client::errors::{check, is_transient, is_unknown_topic, with_kind};
 use crate::client::groups::{Committer, Groups, list_entries};
 use crate::client::network::{Network, Target};
 use crate::client::topics::{Address, Topics};
@@ -19,7 +19,8 @@ use crate::protocol::wire::{
 };
 use crate::record::{Outcome, TopicPartition};
 use crate::{ErrorKind, Result};
-use std::collections::BTreeMap;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,9 @@ pub(super) struct Transactions {
     pub(super) topics: Arc<Topics>,
     pub(super) appends: Arc<Appends>,
     pub(super) groups: Arc<Groups>,
+    /// The producer ids and epochs for which an EndTxn may still be on its way. That request does
+    /// not name its transaction, so it would end the next one of the epoch halfway.
+    pub(super) spent_epochs: Mutex<BTreeSet<(i64, i16)>>,
 }
 
 impl Transactions {
@@ -34,6 +38,7 @@ impl Transactions {
         &self.topics.network
     }
 
+    /// An abort also succeeds if the producer has no transaction that it could abort.
     fn end(&self, id: &str, producer: ProducerEpoch, outcome: Outcome) -> Result<()> {
         let request = message!(EndTxnRequest {
             transactional_id: id.into(),
@@ -41,8 +46,26 @@ impl Transactions {
             producer_epoch: producer.epoch,
             committed: outcome == Outcome::Committed,
         });
-        self.network()
-            .ask(Target::Transaction(id), &request, |it| check(it.error_code))
+        let read = |code: i16| match check(code) {
+            Err(error)
+                if outcome == Outcome::Aborted
+                    && error.reason().is_some()
+                    && !is_transient(&error) =>
+            {
+                Ok(())
+            }
+            checked => checked,
+        };
+        let (network, target) = (self.network(), Target::Transaction(id));
+        network.retry(Instant::now(), || {
+            let ended = network.call(target, &request, |it| read(it.error_code));
+            ended.inspect_err(|error| {
+                if error.kind() == ErrorKind::OutcomeUnknown {
+                    let mut spent = self.spent_epochs.lock();
+                    spent.insert((producer.id, producer.epoch));
+                }
+            })
+        })
     }
 
     fn add_partitions(
@@ -156,11 +179,8 @@ impl TransactionBackend for Transactions {
         current: Option<ProducerEpoch>,
     ) -> Result<ProducerEpoch> {
         // If Kafka has to abort a transaction for a new epoch, it also fences the caller.
-        if let Some(producer) = current
-            && let Err(error) = self.end(id, producer, Outcome::Aborted)
-            && error.reason().is_none()
-        {
-            return Err(error);
+        if let Some(producer) = current {
+            self.end(id, producer, Outcome::Aborted)?;
         }
         let request = message!(InitProducerIdRequest {
             transactional_id: Some((**id).into()),
@@ -174,13 +194,17 @@ impl TransactionBackend for Transactions {
                 check(response.error_code)?;
                 to_producer(response.producer_id, response.producer_epoch)
             })?;
+        if let Some(old) = current {
+            self.spent_epochs.lock().remove(&(old.id, old.epoch));
+        }
         self.appends.register_transactional_id(id, producer.id);
         Ok(producer)
     }
 
-    /// Only the next request can tell.
-    fn is_current(&self, _: Holder<'_>) -> Result<bool> {
-        Ok(true)
+    /// Only the next request can tell whether the producer is fenced.
+    fn is_current(&self, holder: Holder<'_>) -> Result<bool> {
+        let ProducerEpoch { id, epoch } = holder.producer;
+        Ok(!self.spent_epochs.lock().contains(&(id, epoch)))
     }
 
     /// The protocol has one code for a successor and for a timeout.

@@ -10,6 +10,8 @@ use std::thread;
 
 const PRODUCE: u16 = 0;
 const LIST_OFFSETS: u16 = 2;
+const INIT_PRODUCER_ID: u16 = 22;
+const END_TXN: u16 = 26;
 
 /// Decides for the API key of each response whether it gets through. Otherwise the connection ends.
 type Rule = Box<dyn FnMut(u16, &mut Vec<u8>) -> bool + Send>;
@@ -265,6 +267,41 @@ fn a_consumer_that_begins_at_a_time_gets_a_record_that_arrives_during_the_search
         let mut consumer = options.start_at(start).build()?;
         assert_eq!(consumer.poll(LONG)?.len(), 1, "partition {number}");
     }
+    Ok(())
+}
+
+#[test]
+fn a_commit_that_was_sent_twice_cannot_end_the_next_transaction() -> Result<()> {
+    let proxy = Proxied::new();
+    let served = proxy.serve(in_memory());
+    let broker = Broker::connect(&proxy.address)?;
+    let topic = broker.create_topic("t", TopicOptions::new())?;
+    let mut producer = broker.transactional_producer("id").build()?;
+    let (new_epochs, mut end_count) = (Arc::new(AtomicU64::new(0)), 0);
+    let counted = new_epochs.clone();
+    proxy.set(move |key, _| {
+        counted.fetch_add(u64::from(key == INIT_PRODUCER_ID), SeqCst);
+        end_count += u64::from(key == END_TXN);
+        // The first commit gets no response, and neither does the abort before the new epoch.
+        key != END_TXN || ![1, 3].contains(&end_count)
+    });
+    let mut counts = Vec::new();
+    for value in ["a", "b", "c"] {
+        let mut transaction = producer.begin()?;
+        counts.push(new_epochs.load(SeqCst));
+        transaction.send(&topic, Record::new(value))?;
+        transaction.commit()?;
+    }
+    // Only a new epoch fences a request that is still on its way.
+    assert!(
+        counts[0] == 0 && counts[1] > 0 && counts[2] == counts[1],
+        "{counts:?}"
+    );
+    let stored = served.broker.topic("t")?.partition(0)?;
+    wait_until("all markers are written", || {
+        stored.last_stable_offset() == 6
+    });
+    assert_eq!(values(&stored), ["a", "b", "c"]);
     Ok(())
 }
 
