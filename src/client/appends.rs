@@ -267,17 +267,15 @@ impl Appends {
         }
     }
 
-    /// Fails all batches of the producers that `is_affected` accepts. It gets the producer id of a
+    /// Fails all batches of the producers that `is_affected` accepts. It gets the producer of a
     /// transaction, and otherwise `None`.
     fn fail(
         &self,
         transfer: &mut Transfer,
         error: &Error,
-        is_affected: impl Fn(Option<i64>) -> bool,
+        is_affected: impl Fn(Option<ProducerEpoch>) -> bool,
     ) {
-        let is_affected = |batch: Option<&SealedBatch>| {
-            is_affected(batch.and_then(|it| it.batch().transactional_producer()))
-        };
+        let is_affected = |batch: Option<&SealedBatch>| is_affected(batch.and_then(transaction_of));
         let unknown = match error.kind() {
             ErrorKind::NotFound => error.clone(),
             _ => error.restate(
@@ -488,7 +486,7 @@ impl Transfer {
     /// Acts on the failure of the first batch, when no response is due. Returns whether to retry.
     fn recover(&mut self, appends: &Appends, error: Error) -> bool {
         let first = self.batches.front();
-        let transaction = first.and_then(|it| it.batch.batch().transactional_producer());
+        let transaction = first.and_then(|it| transaction_of(&it.batch));
         if error.reason() == Some(Reason::OutOfOrderSequence) && transaction.is_none() {
             // The leader has lost batches that it had acknowledged, or has forgotten the producer.
             // It has stored none of these, so they can get new numbers.
@@ -520,6 +518,11 @@ impl Transfer {
 fn producer_of(batch: &SealedBatch) -> Option<ProducerEpoch> {
     let BatchProducer { id, epoch, .. } = batch.batch().producer()?;
     Some(ProducerEpoch { id, epoch })
+}
+
+/// The producer of a batch in a transaction. The epoch tells an aborted transaction from the next.
+fn transaction_of(batch: &SealedBatch) -> Option<ProducerEpoch> {
+    producer_of(batch).filter(|_| batch.batch().is_transactional())
 }
 
 /// One batch with the records of all.
