@@ -485,6 +485,8 @@ impl Transfer {
 
     /// Acts on the failure of the first batch, when no response is due. Returns whether to retry.
     fn recover(&mut self, appends: &Appends, error: Error) -> bool {
+        // The next leader may not know the producer.
+        self.numbering.confirmed = None;
         let first = self.batches.front();
         let transaction = first.and_then(|it| transaction_of(&it.batch));
         if error.reason() == Some(Reason::OutOfOrderSequence) && transaction.is_none() {
