@@ -537,10 +537,10 @@ impl TransactionalProducer {
         self.needs_epoch = true;
         let names = partitions.values().map(|it| it.log.id().clone()).collect();
         let (commits, inputs): (_, Vec<_>) = commits.into_iter().unzip();
-        broker.transactions().add(self.holder(), names, commits)?;
         // A power cut must not leave an offset without the records before it.
         let durable = |(log, records): LogRecords| log.receipt(Durability::Durable, records);
         let mut receipts: Vec<_> = inputs.into_iter().flatten().map(durable).collect();
+        broker.transactions().add(self.holder(), names, commits)?;
 
         for (key, Unwritten { log, batches }) in partitions {
             let condition = broker.transactions().condition(self.holder(), log.id())?;
