@@ -164,7 +164,8 @@ impl TransactionalProducer {
     /// Begins a transaction.
     ///
     /// This blocks only after a transaction that has failed, or whose
-    /// [commit](Transaction::commit_async) is still under way.
+    /// [commit](Transaction::commit_async) is still under way, or had to be sent again through a
+    /// connection.
     ///
     /// # Errors
     /// `Fenced` if another producer has started with the same id. This one is of no use then. After
