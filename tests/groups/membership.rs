@@ -11,7 +11,14 @@ fn a_member_that_comes_gets_its_share_after_the_others_gave_it_up() {
     let (options, events) = noting(world.member("t"));
     let mut first = options.build().unwrap();
     first.poll_now().unwrap();
-    assert_eq!(take(&events), ["+0 +1 +2"]);
+    let mut added = take(&events);
+    if crate::connect::is_connected() {
+        // Each partition is announced when its position has arrived.
+        let mut all: Vec<_> = added.iter().flat_map(|it| it.split(' ')).collect();
+        all.sort_unstable();
+        added = vec![all.join(" ")];
+    }
+    assert_eq!(added, ["+0 +1 +2"]);
     let mut second = world.member("t").build().unwrap();
     second.poll_now().unwrap();
     assert!(
