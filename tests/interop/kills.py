@@ -14,6 +14,7 @@ import os
 import pathlib
 import random
 import shutil
+import signal
 import subprocess
 import sys
 import threading
@@ -31,6 +32,7 @@ PARTITIONS = 3
 TOPICS = ["plain", "left", "right"]
 # How long a client waits for one call, and the test for progress.
 TIMEOUT = 120
+UNCONFIRMED_MAX = 10
 
 annals, work = sys.argv[1], pathlib.Path(sys.argv[2])
 broker_count, kill_count = map(int, sys.argv[3:5])
@@ -98,8 +100,11 @@ def send_idempotently(name):
     """Any error that makes the producer unusable fails the test."""
     producer = Producer({**CLIENT, "enable.idempotence": True, "compression.type": "lz4"})
     for number in itertools.count():
-        if stop_sending.wait(0.01):
+        if stop_sending.wait(0.02):
             break
+        # Without this limit, a slow machine would fall ever further behind.
+        while len(producer) >= UNCONFIRMED_MAX:
+            producer.poll(0.1)
         operation = Operation(name, [f"{name} {number}".encode()])
         history.operations.append(operation)
 
@@ -295,6 +300,8 @@ def fail():
 senders = {f"idempotent-{number}": send_idempotently for number in (1, 2)}
 senders |= {f"transactional-{number}": send_transactions for number in (1, 2)}
 readers = {"reader-1": read, "reader-2": read, "copier": copy}
+# A timeout of this script must not leave its brokers running.
+signal.signal(signal.SIGTERM, lambda *_: end(1))
 brokers = [Broker(index) for index in range(broker_count)]
 try:
     for broker in brokers:
