@@ -249,7 +249,8 @@ fn a_file_is_a_vector() {
 
 #[test]
 fn a_file_that_is_being_renamed_is_listed() {
-    const COUNT: usize = 3000;
+    // Wine searches the whole directory for each new name.
+    const COUNT: usize = if cfg!(windows) { 1000 } else { 3000 };
     // Only Linux lists a directory in one step. Other systems can miss a file that is renamed twice
     // during one call of `names`.
     let round_count = if cfg!(target_os = "linux") { 3 } else { 1 };

@@ -4,7 +4,7 @@
 use crate::support::fork::{NOT_EMULATED, in_a_child};
 use crate::support::loop_disk::{LoopDisk, write_mapped};
 use crate::support::process::{alone, is_root};
-use crate::support::{TempDir, skip};
+use crate::support::{TempDir, skip, skip_if_emulated};
 use annals::disk::{Directory, RealDirectory, WriteMode};
 use annals::{Broker, Durability, ErrorKind, Maintenance, Partition, Record, TopicOptions};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -66,7 +66,7 @@ fn no_record_is_acknowledged_in_a_topic_that_was_moved_away() {
 
 #[test]
 fn a_forked_child_has_no_lock() {
-    if crate::support::skip_if_emulated(NOT_EMULATED) {
+    if skip_if_emulated(NOT_EMULATED) {
         return;
     }
     alone("system::a_forked_child_has_no_lock", || {
@@ -94,7 +94,7 @@ fn a_forked_child_has_no_lock() {
 
 #[test]
 fn a_child_that_lives_longer_than_its_parent_is_named() {
-    if crate::support::skip_if_emulated(NOT_EMULATED) {
+    if skip_if_emulated(NOT_EMULATED) {
         return;
     }
     alone(
@@ -140,6 +140,7 @@ fn a_child_that_lives_longer_than_its_parent_is_named() {
 
 #[test]
 fn limits_of_the_process_are_errors() {
+    let limits_addresses = !skip_if_emulated("qemu ignores a limit of the address space");
     alone("system::limits_of_the_process_are_errors", || {
         let place = TempDir::new();
         let directory = RealDirectory::open(&*place)
@@ -180,7 +181,7 @@ fn limits_of_the_process_are_errors() {
         let is_mapped = is_mapped("unmapped");
         setrlimit(Resource::As, old).unwrap();
         appended.unwrap();
-        assert!(!is_mapped);
+        assert!(!(limits_addresses && is_mapped));
 
         let old = limit(Resource::Nofile, Some(5));
         let files: Vec<_> = (0..5)
