@@ -42,7 +42,7 @@ fn records_offsets_and_transactions_survive_changes_of_all_leaders() -> Result<(
         sent += count;
         Ok::<_, annals::Error>(sent)
     };
-    for index in 0..3 {
+    for (index, disk) in disks.iter().enumerate() {
         send(150)?;
         let Served {
             broker: stopped,
@@ -69,7 +69,7 @@ fn records_offsets_and_transactions_survive_changes_of_all_leaders() -> Result<(
         producer.flush().wait()?;
         assert_eq!(broker.groups()?, ["g"]);
         // It returns at another address.
-        all.insert(index, start(&network, index as u32 + 1, &disks[index]));
+        all.insert(index, start(&network, index as u32 + 1, disk));
         broker.maintain();
     }
     for number in 0..3 {
