@@ -133,6 +133,7 @@ fn a_bad_value_in_a_table_is_an_error_of_its_key_alone() -> annals::Result<()> {
     producer.send_event(&orders, "good", &order(1))?;
     producer.send_event(&orders, "bad", &order(2))?;
     producer.send(&orders, Record::new("?").key("bad"))?;
+    producer.flush().wait()?;
 
     let mut table = Table::open_typed(&orders)?;
     assert_eq!(table.latest("good")?, Some(&order(1)));
@@ -143,6 +144,7 @@ fn a_bad_value_in_a_table_is_an_error_of_its_key_alone() -> annals::Result<()> {
 
     producer.send_event(&orders, "bad", &order(3))?;
     producer.send(&orders, Record::tombstone().key("good"))?;
+    producer.flush().wait()?;
     table.update()?;
     let all: Vec<_> = table.iter().collect::<Result<_, _>>()?;
     assert_eq!(all, [(&b"bad"[..], &order(3))]);
