@@ -234,7 +234,7 @@ impl Appends {
         self.lanes.close();
     }
 
-    #[expect(clippy::result_large_err, reason = "the transfer is moved either way")]
+    #[allow(clippy::result_large_err, reason = "the transfer is moved either way")]
     fn try_dispatch(
         self: &Arc<Self>,
         node: i32,
