@@ -188,19 +188,24 @@ fn an_outage_ends_in_an_error_that_says_what_is_known() -> Result<()> {
     let send = |partition, value: &str| producer.send_to(&topic, partition, Record::new(value));
     let mut consumer = broker.consumer().assign([("t", 1)]).build()?;
     // The outage begins when the broker has stored a record.
+    let (begun, outage) = std::sync::mpsc::channel();
     let mut is_down = false;
     proxy.set(move |key, _| {
-        is_down |= key == PRODUCE;
+        if key == PRODUCE && !is_down {
+            is_down = true;
+            begun.send(()).unwrap();
+        }
         !is_down
     });
     let unknown = send(0, "stored")?;
     let stored = served.broker.topic("t")?.partition(0)?;
-    wait_until("the record is stored", || stored.log_end_offset() == 1);
-    let unsent = send(1, "unsent")?;
+    outage.recv_timeout(LONG).unwrap();
+
     assert!(consumer.poll(Duration::from_millis(100))?.is_empty());
     assert_eq!(kind(broker.topics()), ErrorKind::Unavailable);
     assert_eq!(kind(unknown.wait()), ErrorKind::OutcomeUnknown);
-    assert_eq!(kind(unsent.wait()), ErrorKind::Unavailable);
+    // By now, no connection is left that could take a record.
+    assert_eq!(kind(send(1, "unsent")?.wait()), ErrorKind::Unavailable);
     assert_eq!(kind(send(0, "overtakes")), ErrorKind::OutcomeUnknown);
     assert_eq!(
         kind(Broker::connect(&proxy.address)),
