@@ -164,8 +164,8 @@ impl TransactionalProducer {
     /// Begins a transaction.
     ///
     /// This blocks only after a transaction that has failed, or whose
-    /// [commit](Transaction::commit_async) is still under way, or had to be sent again through a
-    /// connection.
+    /// [commit](Transaction::commit_async) is still under way, or of which a connection had to
+    /// repeat a request.
     ///
     /// # Errors
     /// `Fenced` if another producer has started with the same id. This one is of no use then. After
@@ -372,12 +372,13 @@ impl<'a> Transaction<'a> {
     /// when the next transaction with this id has begun. After any other error it is aborted:
     /// - `Fenced`: another producer has started with the same id, or the consumer has lost a
     ///   partition.
-    /// - `Conflict`: the [timeout](TransactionOptions::timeout) is over. Or the consumer is no
-    ///   member, and its group has members.
+    /// - `Conflict`: the [timeout](TransactionOptions::timeout) is over, `disk_bytes_max` has
+    ///   deleted some of the records, or the consumer is no member and its group has members.
     /// - `NotFound`: a topic was deleted.
     /// - `TooLarge`: the transaction has too many partitions or offsets.
     /// - `NoSpace`, `Poisoned`, `Io`, `Closed`: as for [`Partition::append`].
-    /// - `Unavailable`: a cluster has not responded in time.
+    /// - `Unavailable`: a cluster has not responded in time, or another transaction is just
+    ///   committing one of the offsets.
     #[doc(alias = "commitTransaction")]
     pub fn commit(mut self) -> Result<()> {
         self.write()?;

@@ -4,7 +4,7 @@ mod support;
 
 use annals::disk::{Fault, Operation, SimDisk};
 use annals::{Broker, Clock, Consumer, ErrorKind, Maintenance, Partition, Record, Result};
-use annals::{Timestamp, TopicOptions, TransactionalProducer};
+use annals::{Retention, Timestamp, TopicOptions, TransactionalProducer};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 use support::{any_disk, repeat, size};
@@ -222,6 +222,76 @@ fn a_failed_sync_does_not_let_a_transaction_replace_a_later_commit() -> Result<(
             assert_eq!(committed, Some(JOB_COUNT), "seed {seed}, sync {count}");
         }
     }
+    Ok(())
+}
+
+#[test]
+fn a_crash_does_not_let_a_transaction_replace_a_later_commit() -> Result<()> {
+    let mut later_count = 0;
+    // A transaction with offsets has six syncs. One fails, and the power goes before the retry.
+    for (seed, count) in (0..4).flat_map(|seed| (0..6).map(move |count| (seed, count))) {
+        let disk = SimDisk::new(seed);
+        let world = World::create(&disk, JOB_COUNT)?;
+        world.work(|_| false)?;
+        let options = world.broker.consumer().group("workers");
+        let consumer = options.assign([("jobs", 0)]).build()?;
+        let mut producer = world.broker.transactional_producer("a").build()?;
+        let mut transaction = producer.begin()?;
+        transaction.send(&world.broker.topic("right")?, number(2))?;
+        transaction.send_offsets(&consumer, [(("jobs", 0), 3)])?;
+        disk.inject(Fault::new(Operation::Sync).after(count));
+        let _ = transaction.commit();
+        disk.clear_faults();
+
+        let commit = || consumer.commit_offsets([(("jobs", 0), JOB_COUNT)]).wait();
+        if let Err(error) = commit() {
+            assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+            let deleted = world.broker.delete_group("workers");
+            assert_eq!(deleted.unwrap_err().kind(), ErrorKind::Unavailable);
+            world.log(("right", 0))?.reopen()?;
+            world.pass(Duration::from_secs(1));
+            commit()?;
+            later_count += 1;
+        }
+        let restarted = World::open(&disk.after_power_cut())?;
+        let group = restarted.broker.describe_group("workers")?;
+        let committed = group.partitions[0].committed.as_ref().map(|it| it.offset);
+        assert_eq!(committed, Some(JOB_COUNT), "seed {seed}, sync {count}");
+    }
+    assert!(later_count > 0);
+    Ok(())
+}
+
+#[test]
+fn a_transaction_is_aborted_if_the_disk_limit_has_deleted_some_of_its_records() -> Result<()> {
+    let options = Broker::options().maintenance(Maintenance::Manual);
+    let broker = options.disk_bytes_max(300_000).open_in_memory()?;
+    let options = TopicOptions::new().retention(Retention::Bytes(1 << 30));
+    let topic = broker.create_topic("t", options.segment_bytes_max(16 << 10))?;
+    let log = topic.partition(0)?;
+    let mut producer = broker.transactional_producer("a").buffer_bytes(0).build()?;
+    let count = || log.read(log.log_start_offset()).flatten().flatten().count();
+
+    let mut transaction = producer.begin()?;
+    while log.log_start_offset() == 0 {
+        transaction.send(&topic, Record::new(&[7; 4000]))?;
+    }
+    assert_eq!(
+        transaction.commit().unwrap_err().kind(),
+        ErrorKind::Conflict
+    );
+    assert_eq!(log.last_stable_offset(), log.log_end_offset());
+    assert_eq!(count(), 0);
+
+    // The deletion of older records does no harm.
+    let (mut transaction, start) = (producer.begin()?, log.log_start_offset());
+    let mut sent = 0;
+    while log.log_start_offset() == start {
+        transaction.send(&topic, Record::new(&[7; 4000]))?;
+        sent += 1;
+    }
+    transaction.commit()?;
+    assert_eq!(count(), sent);
     Ok(())
 }
 

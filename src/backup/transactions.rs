@@ -56,7 +56,7 @@ impl Moment {
         }
 
         // The offsets must have no transaction that the log does not know as committed. So they come
-        // first, and lack the offsets of each transaction that is completed in between.
+        // first, and lack the offsets of each transaction that publishes them in between.
         let offsets_from = take_log()?.end();
         if let Some(directory) = directories.get(&offsets_id) {
             let offsets = Snapshot::take(directory, |_| true).map_err(|it| it.at(&offsets_id))?;
@@ -78,20 +78,17 @@ impl Moment {
         log.read(&log_id, first.end(), |_, record| {
             record_count += 1;
             let (id, state) = decode_transaction(&record)?;
-            let key = state.as_ref().map(TransactionState::key);
-            let (producer_id, is_unfinished) = match &state {
-                Some(state) => (Some(state.producer.id), state.is_unfinished()),
-                None => (None, false),
-            };
+            let producer_id = state.as_ref().map(|it| it.producer.id);
+            let publishing = state.as_ref().filter(|it| it.must_publish_offsets());
+            let publishing = publishing.map(TransactionState::key);
             let Some(old) = replace(&mut states, id, state) else {
                 return Ok(());
             };
             if producer_id != Some(old.producer.id) {
                 return Err(changed("a transactional id has got another producer id"));
             }
-            let is_completed = old.status == Status::Ending(Outcome::Committed)
-                && !(is_unfinished && key == Some(old.key()));
-            if is_completed && !old.offsets.is_empty() && record.offset() >= offsets_from {
+            let has_published = old.must_publish_offsets() && publishing != Some(old.key());
+            if has_published && record.offset() >= offsets_from {
                 return Err(changed("a transaction has committed offsets"));
             }
             Ok(())

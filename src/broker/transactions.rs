@@ -7,7 +7,7 @@
 //!     1. its records     the producer waits for them before it asks for a commit
 //!     2. the decision    `End` or `Abort`. From here on, the outcome cannot change
 //!     3. the markers     one in each partition. They share a sync
-//!     4. its offsets     `PublishOffsets`, after a commit
+//!     4. its offsets     `PublishOffsets`, after a commit. Nobody else can change them until step 5
 //!     5. `Complete`
 //! ```
 //!
@@ -34,7 +34,7 @@ use crate::topology::Topics;
 use crate::wait::block_on;
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
@@ -62,8 +62,6 @@ struct Timers {
     deadlines: TransactionTimers,
     /// The schedule has an entry for this time.
     planned: Option<Duration>,
-    /// The ids for which [`Broker::sync_completion`] has failed.
-    unsynced: BTreeSet<Arc<str>>,
 }
 
 impl LocalTransactions {
@@ -97,16 +95,12 @@ impl LocalTransactions {
         });
         let next = timers.deadlines.next_deadline();
         self.plan(broker, &mut timers, next);
-        let unsynced = std::mem::take(&mut timers.unsynced);
         drop(timers);
         let mut result = Ok(());
-        for id in &unsynced {
-            result = result.and(broker.sync_completion(id));
-        }
         for (id, key) in &overdue {
             result = result.and(block_on(broker.end_overdue_transaction(id, *key)));
         }
-        if result.is_ok() && !(overdue.is_empty() && unsynced.is_empty()) {
+        if result.is_ok() && !overdue.is_empty() {
             broker.monitor().succeeded(Activity::Commit);
         }
         if let Some(command) = expiry {
@@ -467,6 +461,9 @@ impl Broker {
         outcome: Outcome,
         leader_epoch: Option<u32>,
     ) -> Result<()> {
+        if outcome == Outcome::Committed && !self.is_replicated() {
+            self.abort_if_incomplete(id, producer).await?;
+        }
         let decision = TransactionAction::End(producer, outcome);
         self.change_transaction(id, decision, leader_epoch).await?;
         self.sync_transaction(id)?;
@@ -474,6 +471,39 @@ impl Broker {
             self.monitor().failed_once(Activity::Commit, &error);
         }
         Ok(())
+    }
+
+    /// Aborts the open transaction of a producer and fails, if some of its records were deleted.
+    ///
+    /// A deletion after this check is the same to readers as one just after the commit.
+    async fn abort_if_incomplete(&self, id: &Arc<str>, producer: ProducerEpoch) -> Result<()> {
+        let open = self.read_transactions(|all| {
+            let open = all
+                .get(id)
+                .filter(|it| it.producer == producer && it.status == Status::Open);
+            open.map(|it| (it.key(), it.partitions.clone()))
+        })?;
+        let Some((key, partitions)) = open else {
+            return Ok(());
+        };
+        // A partition that cannot be opened deletes nothing. Its marker will report the error.
+        let is_incomplete = |partition: &&TopicPartition| {
+            let log = self.partition_if_exists(partition).ok().flatten();
+            log.is_some_and(|log| log.has_deleted_from_transaction(producer.id))
+        };
+        let Some(partition) = partitions.iter().find(is_incomplete) else {
+            return Ok(());
+        };
+        if let Err(error) = self.abort_or_finish(id, key).await {
+            self.monitor().failed_once(Activity::Commit, &error);
+        }
+        let error = error!(
+            Conflict,
+            "the transaction is aborted, because `disk_bytes_max` or `delete_records` has deleted \
+             some of its records in {partition}"
+        );
+        // As after a timeout, the producer needs a new epoch.
+        Err(error.because(Reason::OldProducerEpoch))
     }
 
     /// Ends a transaction for which a timer has fired.
@@ -522,30 +552,20 @@ impl Broker {
         self.sync_transaction(id)?;
         self.write_markers(&transaction, marker).await?;
         let key = transaction.key();
-        let has_offsets = marker.outcome == Outcome::Committed && !transaction.offsets.is_empty();
-        if has_offsets {
+        if transaction.must_publish_offsets() {
             let publish = TransactionAction::PublishOffsets(key);
             self.change_transaction(id, publish, None).await?;
+            if !self.is_replicated() {
+                // `Complete` lets others change the offsets at once, but a crash can take it back.
+                let confirm = TransactionAction::ConfirmOffsets(key);
+                self.change_transaction(id, confirm, None).await?;
+                self.sync_transaction(id)?;
+            }
         }
         let complete = TransactionAction::Complete(key);
         self.change_transaction(id, complete, None).await?;
-        // Markers can be repeated after a crash. But offsets would replace later commits.
-        if has_offsets {
-            self.sync_completion(id)
-        } else {
-            self.store_transactions(id).map(drop)
-        }
-    }
-
-    /// Makes `Complete` durable. After an error the timers try again, which they would not do by
-    /// themselves, because the coordinator has the transaction as ended.
-    fn sync_completion(&self, id: &Arc<str>) -> Result<()> {
-        self.sync_transaction(id).inspect_err(|_| {
-            let (local, now) = (&self.inner.transactions, self.clock().now());
-            let mut timers = local.timers.lock();
-            timers.unsynced.insert(id.clone());
-            local.plan(self, &mut timers, now + LOG_RETRY_DELAY);
-        })
+        // This needs no sync, because markers can be repeated after a crash.
+        self.store_transactions(id).map(drop)
     }
 
     /// Appends all markers before it waits for one, so that they share a sync. A partition that

@@ -60,7 +60,8 @@ impl Consumer {
     ///   has members.
     /// - `NotFound`: a topic was deleted, or a partition does not belong to this consumer.
     /// - `OutOfRange`: the position is beyond the end of the partition.
-    /// - `Unavailable`: a partition is not open yet, or a cluster has no majority.
+    /// - `Unavailable`: a partition is not open yet, a transaction is just committing its offset,
+    ///   or a cluster has no majority.
     /// - `OutcomeUnknown`: a cluster has not responded in time, and may still take the commit.
     /// - `NoSpace`, `Poisoned`, `Io`: the commit cannot be stored.
     #[doc(alias = "commitSync")]

@@ -197,6 +197,7 @@ impl Coordinator {
             Command::Transaction(command) => self.apply_to_transactions(command, facts_of, now),
             Command::DeleteGroup { group } => {
                 self.ensure_no_members(group)?;
+                self.transactions.ensure_settled(group, |_| true)?;
                 if !self.offsets.remove_group(group, &mut self.events) {
                     return Err(no_group(group));
                 }
@@ -211,6 +212,8 @@ impl Coordinator {
                     let error = error!(Conflict, "a member of group {group} reads the topic");
                     return Err(error.because(Reason::NonEmptyGroup));
                 }
+                self.transactions
+                    .ensure_settled(group, |it| partitions.contains(it))?;
                 self.offsets.remove(group, partitions, &mut self.events);
                 Ok(())
             }
@@ -291,6 +294,8 @@ impl Coordinator {
                 (Err(error), _) => return Err(error),
             }
         }
+        let is_changed = |partition: &TopicPartition| accepted.contains_key(partition);
+        self.transactions.ensure_settled(group, is_changed)?;
         if matches!(commit.kind, CommitKind::Remote { .. }) {
             let added = self.offsets.growth(group, &accepted);
             if added > 0 && self.offsets.bytes() + added > OFFSETS_BYTES_MAX {

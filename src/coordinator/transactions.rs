@@ -104,6 +104,9 @@ pub(crate) enum TransactionAction {
     Abort(TransactionKey),
     /// Gives the groups the offsets of a transaction that is being committed.
     PublishOffsets(TransactionKey),
+    /// The published offsets are durable, so they must not be published again. Only a broker that
+    /// works alone needs this, because it keeps offsets and transactions in different logs.
+    ConfirmOffsets(TransactionKey),
     /// All partitions have their markers, and all groups their offsets.
     Complete(TransactionKey),
 }
@@ -138,6 +141,9 @@ pub(crate) struct TransactionState {
     /// Both are empty unless the transaction is unfinished. The offsets are by group.
     pub(crate) partitions: BTreeSet<TopicPartition>,
     pub(crate) offsets: BTreeMap<Arc<str>, BTreeMap<TopicPartition, Committed>>,
+    /// Set from [`TransactionAction::ConfirmOffsets`] until the transaction is complete.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    are_offsets_confirmed: bool,
 }
 
 /// All transactional ids.
@@ -168,6 +174,7 @@ impl TransactionState {
             changed_at: 0,
             partitions: BTreeSet::new(),
             offsets: BTreeMap::new(),
+            are_offsets_confirmed: false,
         }
     }
 
@@ -180,6 +187,15 @@ impl TransactionState {
 
     pub(crate) fn is_unfinished(&self) -> bool {
         matches!(self.status, Status::Open | Status::Ending(_))
+    }
+
+    /// Whether the transaction is committed, and has offsets that its groups may still lack.
+    pub(crate) fn must_publish_offsets(&self) -> bool {
+        self.is_committing() && !self.offsets.is_empty() && !self.are_offsets_confirmed
+    }
+
+    fn is_committing(&self) -> bool {
+        self.status == Status::Ending(Outcome::Committed)
     }
 
     /// Whether an [`Init`] with this `current` may take the id.
@@ -348,6 +364,27 @@ impl Transactions {
         offsets.any(|offsets| offsets.contains_key(partition))
     }
 
+    /// Fails if a transaction that is being committed has an offset of `group` in a partition that
+    /// `is_changed` accepts. Its offsets may be published again until it is complete, after an error
+    /// or a crash, and would then replace a later change.
+    pub(super) fn ensure_settled(
+        &self,
+        group: &str,
+        is_changed: impl Fn(&TopicPartition) -> bool,
+    ) -> Result<()> {
+        for (id, transaction) in self.unfinished().filter(|(_, it)| it.is_committing()) {
+            let mut offsets = transaction.offsets.get(group).into_iter().flatten();
+            if let Some((partition, _)) = offsets.find(|(partition, _)| is_changed(partition)) {
+                bail!(
+                    Unavailable,
+                    "transaction {id} is committing the offset of group {group} for {partition}: \
+                     try again when it has finished"
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// The number of the open transaction in which a producer may write to a partition.
     ///
     /// # Errors
@@ -491,11 +528,17 @@ impl Coordinator {
                 new.abort();
             }
             TransactionAction::PublishOffsets(key) => {
-                let committed = Status::Ending(Outcome::Committed);
-                if let Some(ending) = named(key).filter(|it| it.status == committed) {
+                if let Some(ending) = named(key).filter(TransactionState::must_publish_offsets) {
                     self.publish_offsets(ending, facts_of, now);
                 }
                 return Ok(None);
+            }
+            TransactionAction::ConfirmOffsets(key) => {
+                let Some(ending) = named(key).filter(TransactionState::must_publish_offsets) else {
+                    return Ok(None);
+                };
+                new = ending;
+                new.are_offsets_confirmed = true;
             }
             TransactionAction::Complete(key) => {
                 let Some((marker, ending)) = named(key).and_then(|it| Some((it.marker()?, it)))
@@ -506,6 +549,7 @@ impl Coordinator {
                 new.status = Status::Ended(marker.outcome);
                 new.partitions.clear();
                 new.offsets.clear();
+                new.are_offsets_confirmed = false;
             }
         }
         Ok(Some(new))

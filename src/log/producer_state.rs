@@ -316,6 +316,11 @@ impl ProducerState {
         self.saved.lock().map_or(0, |saved| saved.len)
     }
 
+    /// As [`Producers::transaction_start`].
+    pub(crate) fn transaction_start(&self, producer_id: i64) -> Option<u64> {
+        self.current.lock().producers.transaction_start(producer_id)
+    }
+
     pub(crate) fn describe(&self) -> Vec<ProducerDescription> {
         self.current.lock().producers.describe()
     }

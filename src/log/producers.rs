@@ -167,6 +167,11 @@ impl Producers {
         })
     }
 
+    /// The first offset of a producer's open transaction.
+    pub(super) fn transaction_start(&self, producer_id: i64) -> Option<u64> {
+        self.0.get(&producer_id)?.transaction_start
+    }
+
     pub(crate) fn describe(&self) -> Vec<ProducerDescription> {
         let describe = |(&id, known): (&i64, &Producer)| ProducerDescription {
             id,

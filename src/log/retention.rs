@@ -136,6 +136,13 @@ pub(super) fn oldest_evictable(log: &Log) -> Option<Evictable> {
     let (bases, names): (Vec<_>, Vec<_>) = log.segments.list().into_iter().unzip();
     let facts = first_facts(log, &bases)?;
     let age = log.time().saturating_sub(facts.last_append);
+    // A broker that works alone refuses the commit of a transaction that has lost records. The
+    // coordinator of a cluster could not tell, but there an abort needs no space within the limit.
+    let is_external = log.shared.cleanup == Cleanup::External;
+    let kept_from = log.bounds.held_back_from().filter(|_| is_external);
+    if kept_from.is_some_and(|first| bases.get(1).is_none_or(|end| first < *end)) {
+        return None;
+    }
     if let Some(&end) = bases.get(1) {
         return names[0].is_complete().then_some(Evictable { age, end });
     }
