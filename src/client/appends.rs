@@ -9,7 +9,7 @@ use crate::client::connection::{CLIENT_ID, Connection};
 use crate::client::errors::{
     check, check_with, is_transient, is_unknown_topic, unanswered, with_kind,
 };
-use crate::client::lanes::{self, Job, Lanes, Progress};
+use crate::client::lanes::{self, Job, Jobs, Lanes, Progress};
 use crate::client::network::Target;
 use crate::client::topics::{Address, NO_LEADER, Topics, by_topic};
 use crate::coordinator::ProducerEpoch;
@@ -23,7 +23,6 @@ use crate::record::{
 use crate::replication::Done;
 use crate::wait::{Watermark, sleep_until};
 use crate::{Error, ErrorKind, Result};
-use crossbeam_channel::Receiver;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -103,8 +102,10 @@ struct Transfer {
     batches: VecDeque<Outgoing>,
     /// The number of responses that are due. Without a failure, they are for the first batches.
     in_flight: usize,
-    /// Why the first batch has failed. Nothing is sent, and all other responses are ignored.
+    /// Why the first batch has failed. Nothing is sent, and no other batch gets its outcome.
     failure: Option<Error>,
+    /// After a failure: the index of the batch for which the next response is due.
+    next_response: usize,
     progress: Progress,
 }
 
@@ -185,6 +186,7 @@ impl Appends {
                 batches: VecDeque::new(),
                 in_flight: 0,
                 failure: None,
+                next_response: 0,
                 progress: Progress::new(),
             };
             if let Err((transfer, error)) = self.try_dispatch(leader, transfer) {
@@ -240,7 +242,7 @@ impl Appends {
         node: i32,
         transfer: Transfer,
     ) -> Result<(), (Transfer, Error)> {
-        let this = self.clone();
+        let (this, node) = (self.clone(), self.lanes.choose(node));
         self.lanes.push(node, transfer, move |jobs| match node {
             NO_LEADER => lanes::retry(&this.topics, &jobs, |job, leader| {
                 this.dispatch(job, leader)
@@ -475,11 +477,12 @@ impl Transfer {
             (Err(error), None) => {
                 self.failure = Some(error);
                 self.batches[0].may_be_stored |= !was_refused;
-                // The responses for the others will be ignored.
-                let others = self.batches.iter_mut().skip(1).take(self.in_flight);
-                others.for_each(|it| it.may_be_stored = true);
+                self.next_response = 1;
             }
-            (_, Some(_)) => {}
+            (_, Some(_)) => {
+                self.batches[self.next_response].may_be_stored |= !was_refused;
+                self.next_response += 1;
+            }
         }
     }
 
@@ -489,7 +492,11 @@ impl Transfer {
         self.numbering.confirmed = None;
         let first = self.batches.front();
         let transaction = first.and_then(|it| transaction_of(&it.batch));
-        if error.reason() == Some(Reason::OutOfOrderSequence) && transaction.is_none() {
+        // A leader that has forgotten the producer takes any sequence. So a later batch can overtake
+        // one that was refused, which is then out of order. A new number would repeat the later one.
+        let may_be_overtaken = self.batches.iter().skip(1).any(|it| it.may_be_stored);
+        let is_out_of_order = error.reason() == Some(Reason::OutOfOrderSequence);
+        if is_out_of_order && transaction.is_none() && !may_be_overtaken {
             // The leader has lost batches that it had acknowledged, or has forgotten the producer.
             // It has stored none of these, so they can get new numbers.
             self.numbering.next = None;
@@ -575,11 +582,11 @@ impl<'a> Lane<'a> {
         }
     }
 
-    fn serve(mut self, jobs: &Receiver<Transfer>) {
-        while let Ok(first) = jobs.recv() {
+    fn serve(mut self, jobs: &Jobs<i32, Transfer>) {
+        while let Some(first) = jobs.wait() {
             self.add(first);
             while !self.transfers.is_empty() {
-                jobs.try_iter().for_each(|transfer| self.add(transfer));
+                jobs.queued().for_each(|transfer| self.add(transfer));
                 if let Err(error) = self.send().and_then(|()| self.receive()) {
                     self.disconnect(&error);
                 }
@@ -717,9 +724,14 @@ fn first_offsets(response: &ProduceResponse) -> BTreeMap<(&str, i32), Result<u64
     let mut offsets = BTreeMap::new();
     for topic in &response.responses {
         for partition in &topic.partition_responses {
-            let checked = check_with(partition.error_code, &partition.error_message);
-            let offset =
-                checked.and_then(|()| partition.base_offset.try_into().map_err(|_| unanswered()));
+            let offset = match check_with(partition.error_code, &partition.error_message) {
+                Ok(()) => partition.base_offset.try_into().map_err(|_| unanswered()),
+                // A code such as UNKNOWN_SERVER_ERROR does not say whether the batch was stored.
+                Err(error) if error.kind() == ErrorKind::Io => {
+                    Err(with_kind(ErrorKind::OutcomeUnknown, &error))
+                }
+                Err(error) => Err(error),
+            };
             offsets.insert((&*topic.name, partition.index), offset);
         }
     }

@@ -23,7 +23,6 @@ use crate::schedule::{Schedule, Work};
 use crate::settings::TopicOptions;
 use crate::topic::{PartitionSource, Topic, check_name};
 use crate::{Error, ErrorKind, Result};
-use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -43,7 +42,7 @@ pub(super) fn connect(options: ClientOptions, addresses: &str) -> Result<Broker>
                 topics: topics.clone(),
                 appends: appends.clone(),
                 groups: groups.clone(),
-                spent_epochs: Mutex::default(),
+                spent_epochs: Arc::default(),
             },
             reads: Reads::new(topics.clone()),
             upkeep: broker.upkeep().clone(),

@@ -10,13 +10,15 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::ops::RangeInclusive;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The name of this client in a broker's logs and quotas, unless a member has its own.
 pub(super) const CLIENT_ID: &str = "annals";
 
-/// The largest response. Memory is allocated only for the bytes that arrive.
-const RESPONSE_LEN_MAX: u32 = 256 << 20;
+/// The largest response to a fetch. Memory is allocated only for the bytes that arrive.
+const FETCH_LEN_MAX: usize = 256 << 20;
+/// The most bytes of any response that are not records. Decoding can make them 25 times as large.
+const FIELDS_LEN_MAX: usize = 16 << 20;
 
 /// What happens if a broker gets a request twice.
 #[derive(Clone, Copy, PartialEq)]
@@ -79,19 +81,57 @@ apis! {
     EndTxnRequest                   3  Repeatable,
 }
 
-trait Stream: Read + Write + Send {
-    fn socket(&self) -> &TcpStream;
+/// A socket whose reads and writes fail after a deadline.
+///
+/// The timeouts of the system only limit silence, so a broker could send one byte after the other
+/// for ever. This lies below TLS, which reads until it has a whole record.
+struct Socket {
+    tcp: TcpStream,
+    deadline: Instant,
 }
 
-impl Stream for TcpStream {
-    fn socket(&self) -> &TcpStream {
+impl Socket {
+    fn in_time(&self) -> io::Result<&TcpStream> {
+        if Instant::now() > self.deadline {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        Ok(&self.tcp)
+    }
+}
+
+impl Read for Socket {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.in_time()?.read(buffer)
+    }
+}
+
+impl Write for Socket {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.in_time()?.write(bytes)
+    }
+
+    fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
+        self.in_time()?.write_vectored(parts)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.tcp.flush()
+    }
+}
+
+trait Stream: Read + Write + Send {
+    fn socket(&mut self) -> &mut Socket;
+}
+
+impl Stream for Socket {
+    fn socket(&mut self) -> &mut Socket {
         self
     }
 }
 
-impl Stream for StreamOwned<ClientConnection, TcpStream> {
-    fn socket(&self) -> &TcpStream {
-        &self.sock
+impl Stream for StreamOwned<ClientConnection, Socket> {
+    fn socket(&mut self) -> &mut Socket {
+        &mut self.sock
     }
 }
 
@@ -99,6 +139,8 @@ impl Stream for StreamOwned<ClientConnection, TcpStream> {
 pub(super) struct Connection {
     pub(super) endpoint: Endpoint,
     stream: Box<dyn Stream>,
+    /// The longest time for sending one request, or for receiving one response.
+    timeout: Duration,
     /// What the broker supports, by API key.
     versions: BTreeMap<i16, RangeInclusive<i16>>,
     /// The correlation ids of the last request and of the last response.
@@ -111,8 +153,12 @@ impl Connection {
     /// `PermissionDenied` if the login or the broker's certificate is refused. `Unavailable` if the
     /// broker does not respond.
     pub(super) fn open(endpoint: &Endpoint, options: &ClientOptions) -> Result<Self> {
-        let socket = connect(endpoint, options.silence_max())
+        let tcp = connect(endpoint, options.silence_max())
             .map_err(|error| failure(endpoint, ErrorKind::Unavailable, error))?;
+        let socket = Socket {
+            tcp,
+            deadline: Instant::now(),
+        };
         let stream: Box<dyn Stream> = match &options.tls {
             Some(tls) => Box::new(StreamOwned::new(tls.connect(&endpoint.host)?, socket)),
             None => Box::new(socket),
@@ -121,6 +167,7 @@ impl Connection {
         let mut connection = Self {
             endpoint: endpoint.clone(),
             stream,
+            timeout: options.timeout,
             versions: BTreeMap::from([(ApiVersionsRequest::API_KEY.value(), own_version)]),
             sent: 0,
             received: 0,
@@ -192,6 +239,7 @@ impl Connection {
         }
         self.sent = self.sent.wrapping_add(1);
         let frame = wire::encode_request(request, R::VERSION, self.sent, client_id)?;
+        self.stream.socket().deadline = Instant::now() + self.timeout;
         let written = self
             .stream
             .write_all(&frame)
@@ -202,29 +250,49 @@ impl Connection {
     /// Waits for the response to the oldest request that has none.
     pub(super) fn receive<R: Api>(&mut self) -> Result<R::Response> {
         self.received = self.received.wrapping_add(1);
+        self.stream.socket().deadline = Instant::now() + self.timeout;
         let frame = self
-            .read_frame()
+            .read_frame::<R>()
             .map_err(|error| self.failure::<R>(error))?;
         wire::decode_response(frame, R::VERSION, self.received)
             .map_err(|error| self.failure::<R>(io::Error::other(error)))
     }
 
-    fn read_frame(&mut self) -> io::Result<Bytes> {
+    fn read_frame<R: Api>(&mut self) -> io::Result<Bytes> {
         let mut len = [0; LENGTH_LEN];
         self.stream.read_exact(&mut len)?;
-        let len = u32::from_be_bytes(len);
-        if len > RESPONSE_LEN_MAX {
-            return Err(io::Error::other("the response is not of Kafka's protocol"));
+        let len = u32::from_be_bytes(len) as usize;
+        let too_large = || {
+            io::Error::other(format!(
+                "the response has {len} bytes, so it is too large or not of Kafka's protocol"
+            ))
+        };
+        let is_fetch = R::API_KEY == FetchRequest::API_KEY;
+        if len
+            > if is_fetch {
+                FETCH_LEN_MAX
+            } else {
+                FIELDS_LEN_MAX
+            }
+        {
+            return Err(too_large());
         }
-        let mut frame = Vec::with_capacity(len.min(1 << 20) as usize);
+        let mut frame = Vec::with_capacity(len.min(1 << 20));
         if (&mut self.stream)
-            .take(len.into())
+            .take(len as u64)
             .read_to_end(&mut frame)?
-            < len as usize
+            < len
         {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        Ok(frame.into())
+        let frame = Bytes::from(frame);
+        if len > FIELDS_LEN_MAX {
+            let records_len = wire::fetched_records_len(frame.clone()).map_err(io::Error::other)?;
+            if len - records_len > FIELDS_LEN_MAX {
+                return Err(too_large());
+            }
+        }
+        Ok(frame)
     }
 
     fn failure<R: Api>(&self, error: io::Error) -> Error {
@@ -236,8 +304,8 @@ impl Connection {
     }
 
     /// Whether the broker has neither closed this idle connection nor sent anything.
-    pub(super) fn is_alive(&self) -> bool {
-        let socket = self.stream.socket();
+    pub(super) fn is_alive(&mut self) -> bool {
+        let socket = &self.stream.socket().tcp;
         let peeked = socket
             .set_nonblocking(true)
             .and_then(|()| socket.peek(&mut [0]));

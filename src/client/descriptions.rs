@@ -23,8 +23,9 @@ use std::time::Instant;
 
 /// The names of all groups, in sorted order. Each broker lists those that it coordinates.
 pub(super) fn names(network: &Network) -> Result<Vec<String>> {
-    network.retry(Instant::now(), || {
-        network.metadata(Some(&[]))?;
+    let started = Instant::now();
+    network.retry(started, || {
+        network.metadata(Target::Any, Some(&[]))?;
         let mut names = BTreeSet::new();
         let mut failures = BTreeMap::new();
         for node in network.nodes() {
@@ -35,6 +36,7 @@ pub(super) fn names(network: &Network) -> Result<Vec<String>> {
             );
             match listed {
                 Ok(groups) => names.extend(groups.iter().map(|it| it.group_id.to_string())),
+                Err(error) if network.is_overdue(started) => return Err(error),
                 Err(error) => drop(failures.insert(node, error)),
             }
         }
@@ -51,7 +53,9 @@ pub(super) fn names(network: &Network) -> Result<Vec<String>> {
 /// The broker that coordinates all groups, as in annals, whose metadata also lists brokers that are
 /// down. `None` for Kafka, which spreads the groups over the leaders of its topic of offsets.
 fn only_coordinator(network: &Network) -> Result<Option<i32>> {
-    let (_, topics) = network.metadata(Some(&[OFFSETS_TOPIC.into()]))?;
+    let topics = network
+        .metadata(Target::Any, Some(&[OFFSETS_TOPIC.into()]))?
+        .topics;
     if only(topics)?.error_code != UNKNOWN_TOPIC_OR_PARTITION {
         return Ok(None);
     }
@@ -209,7 +213,12 @@ fn to_partitions<'a>(
     let mut partitions = Vec::new();
     for (topic, numbers) in topics {
         let numbers = numbers.iter().filter_map(|it| u32::try_from(*it).ok());
-        partitions.extend(numbers.map(|number| TopicPartition::from((&**topic, number))));
+        // One copy of the name, because a response can have a long one with many numbers.
+        let topic = Arc::<str>::from(&**topic);
+        partitions.extend(numbers.map(|partition| TopicPartition {
+            topic: topic.clone(),
+            partition,
+        }));
     }
     partitions.sort_unstable();
     partitions

@@ -707,6 +707,9 @@ impl Worker {
             first.done.append(&mut next.done);
             queue.pop_front();
         }
+        if result.is_ok() && first.commit.kind == CommitKind::Start {
+            result = self.leave_out_outdated_starts(&mut first);
+        }
         if result.is_ok() {
             result = self.deliver(&mut first.commit, first.since, |commit, sender| {
                 self.send_commit(commit, sender)
@@ -718,6 +721,45 @@ impl Worker {
         for done in first.done {
             done.done(result.clone().map(|()| 0..0));
         }
+    }
+
+    /// Removes the entries that would move an offset back of which the consumer has not heard.
+    ///
+    /// A start is committed again after a failure. A transaction or another consumer may have
+    /// committed since then.
+    fn leave_out_outdated_starts(&self, queued: &mut QueuedCommit) -> Result<()> {
+        let QueuedCommit {
+            group,
+            commit,
+            since,
+            ..
+        } = queued;
+        let partitions = commit.entries.iter().map(|it| it.partition.clone());
+        let partitions = Vec::from_iter(partitions.collect::<BTreeSet<_>>());
+        if partitions.is_empty() {
+            return Ok(());
+        }
+        let (network, wanted) = (self.network(), Some(&partitions[..]));
+        let fetch = || fetch_offsets(network, &self.name, wanted, Stability::Required);
+        let mut found = network.retry(*since, fetch)?;
+        for entry in std::mem::take(&mut commit.entries) {
+            let (partition, topic_id) = (&entry.partition, entry.committed.topic_id);
+            let present = found
+                .remove(partition)
+                .unwrap_or(Ok(None))
+                .inspect_err(|_| {
+                    // The transaction that has the offset may need this thread. So the consumer retries.
+                    std::thread::sleep(LOOKUP_INTERVAL);
+                })?;
+            let is_outdated = present.is_some_and(|present| {
+                present.offset > entry.committed.offset.offset
+                    && Some(present) != group.committed(partition, topic_id)
+            });
+            if !is_outdated {
+                commit.entries.push(entry);
+            }
+        }
+        Ok(())
     }
 
     fn seat_of(&self, commit: &Commit) -> Result<Option<&Seat>> {
@@ -813,12 +855,7 @@ impl Worker {
         send: impl Fn(&Commit, &Committer) -> Result<()>,
     ) -> Result<()> {
         commit.entries.iter().try_for_each(ensure_metadata_len)?;
-        self.deliver(&mut commit, Instant::now(), send)?;
-        // Otherwise the consumer could take the group for new, and commit where it has begun.
-        if let Some(seat) = self.seat_of(&commit)? {
-            seat.group.note(&commit);
-        }
-        Ok(())
+        self.deliver(&mut commit, Instant::now(), send)
     }
 }
 
@@ -897,6 +934,7 @@ pub(super) fn fetch_offsets(
     })?;
     let mut found = BTreeMap::new();
     for topic in topics {
+        let name = Arc::<str>::from(&*topic.name);
         for partition in topic.partitions {
             let Ok(number) = u32::try_from(partition.partition_index) else {
                 continue;
@@ -909,7 +947,13 @@ pub(super) fn fetch_offsets(
                 Err(error) if is_unknown_topic(&error) => Ok(None),
                 checked => checked.map(|()| offset),
             };
-            found.insert((&*topic.name, number).into(), result);
+            found.insert(
+                TopicPartition {
+                    topic: name.clone(),
+                    partition: number,
+                },
+                result,
+            );
         }
     }
     // A missing offset would make a consumer begin anew.

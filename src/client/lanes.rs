@@ -4,7 +4,7 @@
 //! passes the work on. So a partition in trouble holds up no other one.
 
 use crate::client::errors::closed;
-use crate::client::topics::{Address, Topics};
+use crate::client::topics::{Address, NO_LEADER, Topics};
 use crate::receipt::{Pending, Receipt};
 use crate::wait::Watermark;
 use crate::{Error, Result};
@@ -14,20 +14,68 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-/// A thread and its queue for each key. Each starts with its first job.
+/// The most leaders that have a lane. Jobs for further ones wait in the lane that retries.
+const LEADERS_MAX: usize = 1000;
+/// A lane ends when it has had no job for this long.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// The queue of each lane. `None` when the client is closed.
+type Senders<K, J> = Mutex<Option<BTreeMap<K, Sender<J>>>>;
+
+/// A thread and its queue for each key that has had a job lately.
 pub(super) struct Lanes<K, J> {
     name: &'static str,
-    /// `None` when the client is closed.
-    senders: Mutex<Option<BTreeMap<K, Sender<J>>>>,
+    idle_time_max: Duration,
+    senders: Arc<Senders<K, J>>,
 }
 
-impl<K: Ord, J: Send + 'static> Lanes<K, J> {
+/// The queue of a lane, as its thread has it.
+pub(super) struct Jobs<K, J> {
+    key: K,
+    receiver: Receiver<J>,
+    idle_time_max: Duration,
+    senders: Arc<Senders<K, J>>,
+}
+
+impl<K: Ord, J> Jobs<K, J> {
+    /// Waits for the next job. `None`: the lane has ended, and its thread has to return.
+    pub(super) fn wait(&self) -> Option<J> {
+        if let Ok(job) = self.receiver.recv_timeout(self.idle_time_max) {
+            return Some(job);
+        }
+        // Jobs are queued under this lock, so none is left behind.
+        let mut senders = self.senders.lock();
+        let job = self.receiver.try_recv().ok();
+        if let (None, Some(senders)) = (&job, &mut *senders) {
+            senders.remove(&self.key);
+        }
+        job
+    }
+
+    /// The jobs that are there already.
+    pub(super) fn queued(&self) -> impl Iterator<Item = J> {
+        self.receiver.try_iter()
+    }
+}
+
+impl<J> Lanes<i32, J> {
+    /// The lane for a job whose leader is `node`. Brokers can name any number of leaders.
+    pub(super) fn choose(&self, node: i32) -> i32 {
+        match &*self.senders.lock() {
+            Some(all) if all.len() >= LEADERS_MAX && !all.contains_key(&node) => NO_LEADER,
+            _ => node,
+        }
+    }
+}
+
+impl<K: Copy + Ord + Send + 'static, J: Send + 'static> Lanes<K, J> {
     pub(super) fn new(name: &'static str) -> Self {
         Self {
             name,
-            senders: Mutex::new(Some(BTreeMap::new())),
+            idle_time_max: IDLE_TIME_MAX,
+            senders: Arc::new(Mutex::new(Some(BTreeMap::new()))),
         }
     }
 
@@ -36,16 +84,25 @@ impl<K: Ord, J: Send + 'static> Lanes<K, J> {
         &self,
         key: K,
         job: J,
-        serve: impl FnOnce(Receiver<J>) + Send + 'static,
+        serve: impl FnOnce(Jobs<K, J>) + Send + 'static,
     ) -> Result<(), (J, Error)> {
         let mut senders = self.senders.lock();
         let sender = match senders.as_mut().map(|all| all.entry(key)) {
             None => return Err((job, closed())),
             Some(Entry::Occupied(known)) => known.into_mut(),
-            Some(Entry::Vacant(new)) => match spawn(self.name, serve) {
-                Ok(sender) => new.insert(sender),
-                Err(error) => return Err((job, error)),
-            },
+            Some(Entry::Vacant(new)) => {
+                let (senders, idle_time_max) = (self.senders.clone(), self.idle_time_max);
+                let jobs = move |receiver| Jobs {
+                    key,
+                    receiver,
+                    idle_time_max,
+                    senders,
+                };
+                match spawn(self.name, move |receiver| serve(jobs(receiver))) {
+                    Ok(sender) => new.insert(sender),
+                    Err(error) => return Err((job, error)),
+                }
+            }
         };
         sender.send(job).map_err(|unsent| (unsent.0, panicked()))
     }
@@ -96,13 +153,17 @@ impl Progress {
 
 /// The work of the lane `NO_LEADER`. `pass_on` gets each job with its leader, or with the error
 /// that ends it.
-pub(super) fn retry<J: Job>(topics: &Topics, jobs: &Receiver<J>, pass_on: impl Fn(J, Result<i32>)) {
+pub(super) fn retry<J: Job>(
+    topics: &Topics,
+    jobs: &Jobs<i32, J>,
+    pass_on: impl Fn(J, Result<i32>),
+) {
     let network = &topics.network;
-    while let Ok(first) = jobs.recv() {
-        let mut all: Vec<_> = [first].into_iter().chain(jobs.try_iter()).collect();
+    while let Some(first) = jobs.wait() {
+        let mut all: Vec<_> = [first].into_iter().chain(jobs.queued()).collect();
         let youngest = all.iter_mut().map(|job| job.progress().since).max();
         let is_open = network.pause(youngest.expect("there is a job"));
-        all.extend(jobs.try_iter());
+        all.extend(jobs.queued());
         let names = all.iter().map(|job| job.address().partition.topic.clone());
         let names = Vec::from_iter(names.collect::<BTreeSet<_>>());
         let refreshed = if is_open {
@@ -154,5 +215,38 @@ impl<T: Clone + Send + Sync> Pending<T> for Reply<T> {
     fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<T>> {
         self.has_result.wait(1, waker);
         self.result.get().cloned().transpose()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn idle_lanes_end_and_lose_no_job() {
+        let lanes = Lanes {
+            idle_time_max: Duration::ZERO,
+            ..Lanes::new("test")
+        };
+        let (sender, done) = crossbeam_channel::unbounded();
+        for job in 0..500 {
+            let sender = sender.clone();
+            let serve = move |jobs: Jobs<i32, i32>| {
+                std::iter::from_fn(|| jobs.wait()).for_each(|job| sender.send(job).unwrap());
+            };
+            lanes.push(job % 2, job, serve).unwrap();
+        }
+        drop(sender);
+        // This ends when all threads have ended.
+        assert_eq!(BTreeSet::from_iter(done), BTreeSet::from_iter(0..500));
+        assert!(lanes.senders.lock().as_ref().unwrap().is_empty());
+    }
+
+    #[test]
+    fn further_leaders_get_no_lane() {
+        let lanes = Lanes::<i32, ()>::new("test");
+        let all = (0..LEADERS_MAX as i32).map(|node| (node, crossbeam_channel::unbounded().0));
+        *lanes.senders.lock() = Some(all.collect());
+        assert_eq!([7, 1 << 20].map(|it| lanes.choose(it)), [7, NO_LEADER]);
     }
 }

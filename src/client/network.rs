@@ -19,6 +19,8 @@ use std::time::{Duration, Instant};
 const IDLE_MAX: usize = 8;
 /// A connection that was idle for longer is not used again. A firewall may have forgotten it.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(60);
+/// The most brokers that a cluster can list.
+const BROKERS_MAX: usize = 1000;
 /// The most coordinators that are remembered.
 const COORDINATORS_MAX: usize = 10_000;
 /// The bounds of the pause between two attempts.
@@ -47,6 +49,16 @@ impl Target<'_> {
             Self::Transaction(id) => Some((1, id.to_owned())),
         }
     }
+}
+
+/// What a broker has said about topics.
+pub(super) struct Metadata {
+    /// Where the request was sent.
+    pub(super) asked: Endpoint,
+    /// `false` if a load balancer may send the next request for `asked` to another broker.
+    pub(super) is_one_broker: bool,
+    pub(super) cluster_id: Option<String>,
+    pub(super) topics: Vec<MetadataResponseTopic>,
 }
 
 /// The brokers, and the connections to them that no thread is using.
@@ -87,7 +99,7 @@ impl Network {
         });
         let mut failures = Vec::new();
         for _ in &network.bootstrap {
-            match network.metadata(Some(&[])) {
+            match network.metadata(Target::Any, Some(&[])) {
                 Ok(_) => return Ok(network),
                 Err(error) if is_transient(&error) => failures.push(error.to_string()),
                 Err(error) => return Err(error),
@@ -101,11 +113,12 @@ impl Network {
         )
     }
 
-    /// Asks for these topics, or for all. Also returns the broker that has responded.
+    /// Asks for these topics, or for all.
     pub(super) fn metadata(
         &self,
+        target: Target<'_>,
         topics: Option<&[Arc<str>]>,
-    ) -> Result<(Endpoint, Vec<MetadataResponseTopic>)> {
+    ) -> Result<Metadata> {
         let wanted = |name: &Arc<str>| {
             message!(MetadataRequestTopic {
                 name: Some((**name).into())
@@ -115,17 +128,31 @@ impl Network {
             topics: topics.map(|names| names.iter().map(wanted).collect()),
             allow_auto_topic_creation: false,
         });
-        let endpoint = self.find(Target::Any)?;
+        let endpoint = self.find(target)?;
         let response = self.exchange(&endpoint, CLIENT_ID, &request);
-        let response = response.inspect_err(|_| self.distrust(Target::Any, &endpoint))?;
+        let response = response.inspect_err(|_| self.distrust(target, &endpoint))?;
+        if response.brokers.len() > BROKERS_MAX {
+            let count = response.brokers.len();
+            bail!(
+                Unsupported,
+                "{endpoint} lists {count} brokers: the limit is {BROKERS_MAX}"
+            );
+        }
         let brokers = response.brokers.iter();
         let brokers = brokers.filter_map(|it| Some((it.node_id, to_endpoint(&it.host, it.port)?)));
         let brokers: BTreeMap<_, _> = brokers.collect();
+        let sharing_count = brokers.values().filter(|it| **it == endpoint).count();
+        let is_one_broker = brokers.len() == 1 || sharing_count == 1;
         // A broker that is starting knows none.
         if !brokers.is_empty() {
             self.state.lock().brokers = brokers;
         }
-        Ok((endpoint, response.topics))
+        Ok(Metadata {
+            asked: endpoint,
+            is_one_broker,
+            cluster_id: response.cluster_id.as_deref().map(Into::into),
+            topics: response.topics,
+        })
     }
 
     /// The node ids of the brokers, as of the last metadata.
@@ -205,7 +232,7 @@ impl Network {
                 drop(state);
                 return Connection::open(endpoint, &self.options);
             };
-            let (connection, _) = state.idle.remove(index);
+            let (mut connection, _) = state.idle.remove(index);
             drop(state);
             if connection.is_alive() {
                 return Ok(connection);

@@ -61,8 +61,9 @@ impl ClientOptions {
         /// `Unavailable`, or `OutcomeUnknown` if a broker may have made the change. A poll waits
         /// through any outage.
         ///
-        /// A connection that is silent for a third of this time, or for 30 seconds, is replaced. An
-        /// attempt that has begun is not cut short.
+        /// A connection that is silent for a third of this time, or for 30 seconds, is replaced. So is
+        /// one that takes all of this time for one request or response. Apart from that, an attempt
+        /// that has begun is not cut short.
         #[doc(alias = "delivery.timeout.ms", alias = "request.timeout.ms")]
         timeout: Duration => timeout;
     }

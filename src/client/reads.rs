@@ -5,7 +5,7 @@
 //! wait. So a quiet partition does not slow down a busy one.
 
 use crate::client::errors::{check, is_transient, is_unknown_topic, unanswered};
-use crate::client::lanes::{self, Job, Lanes, Progress, Reply};
+use crate::client::lanes::{self, Job, Jobs, Lanes, Progress, Reply};
 use crate::client::network::Target;
 use crate::client::topics::{Address, NO_LEADER, Topics, by_topic};
 use crate::log::{FetchLimits, Fetched, OffsetQuery, Offsets};
@@ -21,7 +21,6 @@ use crate::record::{
     AbortedTransaction, BATCH_HEADER_LEN, BatchRef, FRAME_LEN, Isolation, Outcome, empty_batch,
 };
 use crate::{Error, ErrorKind, Result};
-use crossbeam_channel::Receiver;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -225,7 +224,7 @@ impl Reads {
     fn dispatch(self: &Arc<Self>, read: Read, leader: Result<i32>) {
         let node = match leader {
             _ if !read.is_wanted() => return,
-            Ok(node) => node,
+            Ok(node) => self.lanes.choose(node),
             Err(error) => return read.fail(error),
         };
         let this = self.clone();
@@ -253,14 +252,14 @@ impl Reads {
 
 /// The lane of a leader.
 impl Reads {
-    fn serve(self: &Arc<Self>, node: i32, jobs: &Receiver<Read>) {
+    fn serve(self: &Arc<Self>, node: i32, jobs: &Jobs<i32, Read>) {
         let mut queue = Vec::new();
         loop {
             if queue.is_empty() {
-                let Ok(first) = jobs.recv() else { return };
+                let Some(first) = jobs.wait() else { return };
                 queue.push(first);
             }
-            queue.extend(jobs.try_iter());
+            queue.extend(jobs.queued());
             queue.retain(Read::is_wanted);
             // One request is of one kind and isolation, and names each partition once.
             let kind = |read: &Read| read.fetch().map(|it| it.limits.isolation);
@@ -347,6 +346,7 @@ impl Reads {
                 },
             );
         }
+        self.doubt_ends(node, &wanted, &mut results);
         let has_batches = results.iter().flatten().any(|it| !it.batches.is_empty());
         for (read, result) in reads.drain(..).zip(results) {
             let fetch = read.fetch().expect("the request has only fetches");
@@ -378,6 +378,41 @@ impl Reads {
         Ok(())
     }
 
+    /// Turns each result that ends before its wanted offset into an error, unless `node` is
+    /// confirmed as the leader.
+    ///
+    /// Such a result makes a consumer reset its position. But the offset may be from a newer leader,
+    /// of which neither `node` nor this client has heard.
+    fn doubt_ends(
+        &self,
+        node: i32,
+        wanted: &[(&Address, u64, usize)],
+        results: &mut [Result<Fetched>],
+    ) {
+        let mut doubtful = Vec::new();
+        for (&(address, from, _), result) in wanted.iter().zip(results) {
+            if result.as_ref().is_ok_and(|it| it.log_end < from) {
+                doubtful.push((address, self.topics.leader_epoch(address), result));
+            }
+        }
+        if doubtful.is_empty() {
+            return;
+        }
+        let names = doubtful.iter().map(|it| it.0.partition.topic.clone());
+        let asked = self
+            .topics
+            .ask_majority(&Vec::from_iter(names.collect::<BTreeSet<_>>()));
+        for (address, epoch, result) in doubtful {
+            if let Err(error) = &asked {
+                *result = Err(error.clone());
+            } else if self.topics.leader(address).ok() != Some(node)
+                || self.topics.leader_epoch(address) != epoch
+            {
+                *result = Err(error!(Unavailable, "the leader has changed"));
+            }
+        }
+    }
+
     /// One result for each of `wanted`, which has a partition, an offset and a limit in bytes.
     fn request_batches(
         &self,
@@ -389,6 +424,7 @@ impl Reads {
         let partitions = wanted.iter().map(|&(address, from, bytes_max)| {
             let partition = message!(FetchPartition {
                 partition: address.index(),
+                current_leader_epoch: self.topics.leader_epoch(address),
                 fetch_offset: to_i64(from),
                 partition_max_bytes: to_i32(bytes_max.max(1) as u64),
             });
@@ -458,7 +494,7 @@ impl Reads {
         // If no record is found, a consumer begins at the end. So the search has to cover that end.
         let records = self.list_offsets(node, ReadUncommitted, times)?;
         let combine = |&(address, query): &(&Address, OffsetQuery)| {
-            let key = (address.partition.topic.to_string(), address.index());
+            let key = (address.partition.topic.clone(), address.index());
             let find = |list: &Listed| list.get(&key).cloned().unwrap_or_else(|| Err(unanswered()));
             let offset = |list| Ok::<_, Error>(find(list)?.ok_or_else(unanswered)?.0);
             let (log_start, stable_end) = (offset(&starts)?, offset(&stable_ends)?);
@@ -488,6 +524,7 @@ impl Reads {
                 address,
                 message!(ListOffsetsPartition {
                     partition_index: address.index(),
+                    current_leader_epoch: self.topics.leader_epoch(address),
                     timestamp
                 }),
             )
@@ -511,11 +548,12 @@ impl Reads {
             .network
             .call(Target::Node(node), &request, |it| Ok(it.topics))?
         {
+            let name = Arc::<str>::from(&*topic.name);
             for partition in topic.partitions {
                 let found = u64::try_from(partition.offset)
                     .ok()
                     .map(|it| (it, partition.timestamp));
-                let key = (topic.name.to_string(), partition.partition_index);
+                let key = (name.clone(), partition.partition_index);
                 listed.insert(key, check(partition.error_code).map(|()| found));
             }
         }
@@ -524,7 +562,7 @@ impl Reads {
 }
 
 /// A response to ListOffsets: for each topic and partition, an offset and its timestamp.
-type Listed = BTreeMap<(String, i32), Result<Option<(u64, i64)>>>;
+type Listed = BTreeMap<(Arc<str>, i32), Result<Option<(u64, i64)>>>;
 
 /// Parked fetches.
 impl Reads {
@@ -553,18 +591,20 @@ impl Reads {
     fn unpark(&self, watch: Watch, is_due: impl FnMut(&mut Parked) -> bool) -> Vec<Read> {
         let mut parked = self.parked.lock();
         let due = parked.entry(watch).or_default().extract_if(.., is_due);
-        due.map(|it| self.new_read(it.address, Wish::Fetch(it.fetch)))
-            .collect()
+        let reads = due.map(|it| self.new_read(it.address, Wish::Fetch(it.fetch)));
+        let reads = reads.collect();
+        parked.retain(|_, fetches| !fetches.is_empty());
+        reads
     }
 
     /// The thread that polls one leader for as long as fetches are parked there.
-    fn watch(self: &Arc<Self>, watch: Watch, jobs: &Receiver<()>) {
+    fn watch(self: &Arc<Self>, watch: Watch, jobs: &Jobs<Watch, ()>) {
         // The offset and the limit for each partition, and when a fetch was last parked for it. A
         // partition stays for a while without one. So its next fetch finds a request in flight.
         let mut polled = BTreeMap::<Address, (u64, usize, Instant)>::new();
-        while jobs.recv().is_ok() {
+        while jobs.wait().is_some() {
             loop {
-                jobs.try_iter().for_each(drop);
+                jobs.queued().for_each(drop);
                 self.end_stale(watch);
                 polled.retain(|_, (.., time)| time.elapsed() < PARKED_TIME_MAX);
                 let parked = self.parked.lock();

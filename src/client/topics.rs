@@ -2,7 +2,7 @@
 
 use crate::broker::WeakBroker;
 use crate::client::errors::{check, check_with, closed, is_unknown_topic, only, with_kind};
-use crate::client::network::{Network, Target};
+use crate::client::network::{Metadata, Network, Target};
 use crate::error::Reason;
 use crate::protocol::codes;
 use crate::protocol::configs::{self, TopicConfig};
@@ -23,7 +23,7 @@ use crate::settings::TopicOptions;
 use crate::topic::{Topic, check_name};
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -73,11 +73,41 @@ pub(super) struct Topics {
 struct Known {
     topic: Topic,
     /// By the number of the partition.
-    leaders: Vec<i32>,
+    leaders: Vec<Leader>,
+    /// Leader epochs count only within one cluster. A restored backup begins them anew.
+    cluster_id: Option<String>,
     /// The broker that has last described the topic. If it lacks the topic later, that is deleted.
-    witness: Endpoint,
+    /// `None`: the request may have passed a load balancer.
+    witness: Option<Endpoint>,
     /// Since when other brokers have lacked the topic. They may not have heard of it yet.
     missing_since: Option<Instant>,
+}
+
+/// The leader of a partition, and the highest leader epoch that any broker has reported for one.
+#[derive(Clone, Copy, PartialEq)]
+struct Leader {
+    node: i32,
+    epoch: i32,
+}
+
+impl Leader {
+    /// Requests take this epoch for none.
+    const UNKNOWN: Self = Self {
+        node: NO_LEADER,
+        epoch: -1,
+    };
+
+    /// Takes what a broker reports, unless that is older than what is known.
+    fn update(&mut self, node: i32, epoch: i32) {
+        if epoch < self.epoch {
+            return;
+        }
+        self.node = node.max(NO_LEADER);
+        // No broker would accept an epoch in which none leads.
+        if self.node != NO_LEADER {
+            self.epoch = epoch;
+        }
+    }
 }
 
 impl Topics {
@@ -92,7 +122,7 @@ impl Topics {
 
     /// The names of all topics, in sorted order. This makes one attempt.
     pub(super) fn names(&self) -> Result<Vec<String>> {
-        let (_, topics) = self.network.metadata(None)?;
+        let topics = self.network.metadata(Target::Any, None)?.topics;
         let names = topics
             .into_iter()
             .filter_map(|it| Some(it.name?.to_string()));
@@ -136,11 +166,21 @@ impl Topics {
     /// # Errors
     /// `NotFound` if the topic was deleted, `Closed` if the client was closed.
     pub(super) fn leader(&self, address: &Address) -> Result<i32> {
+        self.known_leader(address).map(|it| it.node)
+    }
+
+    /// The epoch of [`Topics::leader`], or -1. A broker in another epoch refuses a request with it.
+    pub(super) fn leader_epoch(&self, address: &Address) -> i32 {
+        self.known_leader(address).unwrap_or(Leader::UNKNOWN).epoch
+    }
+
+    fn known_leader(&self, address: &Address) -> Result<Leader> {
         let TopicPartition { topic, partition } = &address.partition;
         match self.known.lock().get(topic) {
-            Some(known) if known.topic.id() == address.topic_id => {
-                Ok(*known.leaders.get(*partition as usize).unwrap_or(&NO_LEADER))
-            }
+            Some(known) if known.topic.id() == address.topic_id => Ok(*known
+                .leaders
+                .get(*partition as usize)
+                .unwrap_or(&Leader::UNKNOWN)),
             _ if self.network.is_closed() => Err(closed()),
             _ => Err(deleted(topic)),
         }
@@ -169,6 +209,28 @@ impl Topics {
         Ok(())
     }
 
+    /// Asks more than half of the brokers for these topics, so that one of them knows of a leader
+    /// that has replaced a broker which is cut off.
+    pub(super) fn ask_majority(&self, names: &[Arc<str>]) -> Result<()> {
+        let (nodes, started) = (self.network.nodes(), Instant::now());
+        let mut count = 0;
+        for node in nodes
+            .iter()
+            .take_while(|_| !self.network.is_overdue(started))
+        {
+            let asked = self.refresh_at(Target::Node(*node), names, Settings::Keep);
+            count += usize::from(asked.is_ok());
+            if count > nodes.len() / 2 {
+                return Ok(());
+            }
+        }
+        bail!(
+            Unavailable,
+            "only {count} of {} brokers say which one leads",
+            nodes.len()
+        )
+    }
+
     /// Refreshes all known topics.
     pub(super) fn refresh_all(&self) -> Result<()> {
         let names: Vec<_> = self.known.lock().keys().cloned().collect();
@@ -177,19 +239,33 @@ impl Topics {
 
     /// Asks a broker for these topics, once, and returns that broker.
     pub(super) fn refresh(&self, names: &[Arc<str>], settings: Settings) -> Result<Endpoint> {
+        self.refresh_at(Target::Any, names, settings)
+    }
+
+    fn refresh_at(
+        &self,
+        target: Target<'_>,
+        names: &[Arc<str>],
+        settings: Settings,
+    ) -> Result<Endpoint> {
         let _turn = self.turn.lock();
-        let (asked, described) = self.network.metadata(Some(names))?;
+        let mut metadata = self.network.metadata(target, Some(names))?;
+        let (described, asked) = (std::mem::take(&mut metadata.topics), &metadata.asked);
+        let mut wanted = BTreeSet::from_iter(names);
         let mut result = Ok(());
         let mut found = Vec::new();
         for topic in described {
             let name = Arc::<str>::from(topic.name.as_deref().unwrap_or_default());
+            if !wanted.remove(&name) {
+                continue;
+            }
             match topic.error_code {
                 codes::NONE if topic.partitions.is_empty() => {}
-                codes::NONE if self.admits(&name, Some(from_uuid(topic.topic_id)), &asked) => {
+                codes::NONE if self.admits(&name, Some(from_uuid(topic.topic_id)), asked) => {
                     found.push((name, topic));
                 }
                 codes::NONE => {}
-                codes::UNKNOWN_TOPIC_OR_PARTITION => drop(self.admits(&name, None, &asked)),
+                codes::UNKNOWN_TOPIC_OR_PARTITION => drop(self.admits(&name, None, asked)),
                 code => result = result.and(check(code).map_err(|error| error.at(&name))),
             }
         }
@@ -198,9 +274,9 @@ impl Topics {
         let mut options = self.read_settings(unread)?;
         for (name, topic) in found {
             let options = options.remove(&name);
-            self.update(name, &topic, options, &asked)?;
+            self.update(name, &topic, options, &metadata)?;
         }
-        result.map(|()| asked)
+        result.map(|()| metadata.asked)
     }
 
     /// Notes that the broker `asked` has this id for a name, or none. Returns `false` if that
@@ -211,10 +287,14 @@ impl Topics {
             return true;
         };
         let missing_since = *known.missing_since.get_or_insert_with(Instant::now);
-        let is_deleted = known.witness == *asked || missing_since.elapsed() > PROPAGATION_TIME;
+        let is_deleted =
+            known.witness.as_ref() == Some(asked) || missing_since.elapsed() > PROPAGATION_TIME;
         drop(all);
         if is_deleted {
             self.forget(name);
+        } else {
+            // The next broker may have the topic, however long this one stays behind.
+            self.network.distrust(Target::Any, asked);
         }
         is_deleted
     }
@@ -232,13 +312,20 @@ impl Topics {
         name: Arc<str>,
         described: &MetadataResponseTopic,
         options: Option<TopicOptions>,
-        asked: &Endpoint,
+        metadata: &Metadata,
     ) -> Result<()> {
-        let mut leaders = vec![NO_LEADER; described.partitions.len()];
+        let mut leaders = match self.known.lock().get(&name) {
+            Some(known) if known.cluster_id == metadata.cluster_id => known.leaders.clone(),
+            _ => Vec::new(),
+        };
+        leaders.resize(
+            described.partitions.len().max(leaders.len()),
+            Leader::UNKNOWN,
+        );
         for partition in &described.partitions {
             let index = usize::try_from(partition.partition_index).ok();
             if let Some(leader) = index.and_then(|it| leaders.get_mut(it)) {
-                *leader = partition.leader_id.max(NO_LEADER);
+                leader.update(partition.leader_id, partition.leader_epoch);
             }
         }
         let count = u32::try_from(leaders.len()).expect("the decoder limits arrays");
@@ -261,7 +348,8 @@ impl Topics {
         let known = Known {
             topic,
             leaders,
-            witness: asked.clone(),
+            cluster_id: metadata.cluster_id.clone(),
+            witness: metadata.is_one_broker.then(|| metadata.asked.clone()),
             missing_since: None,
         };
         let mut all = self.known.lock();
@@ -417,8 +505,14 @@ impl Topics {
             let deleted = only(response.responses)?;
             check_with(deleted.error_code, &deleted.error_message)
         })?;
-        self.wait_for(name, |topic| {
-            topic.is_none_or(|it| it.id() != id).then_some(())
+        self.wait_for(name, |_| {
+            // The topic is deleted for sure, so the first broker that lacks it is right.
+            let _turn = self.turn.lock();
+            let is_known = self.get(name).is_some_and(|it| it.id() == id);
+            if is_known {
+                self.forget(name);
+            }
+            (!is_known).then_some(())
         })
     }
 

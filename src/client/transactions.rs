@@ -28,9 +28,23 @@ pub(super) struct Transactions {
     pub(super) topics: Arc<Topics>,
     pub(super) appends: Arc<Appends>,
     pub(super) groups: Arc<Groups>,
-    /// The producer ids and epochs for which an EndTxn may still be on its way. That request does
-    /// not name its transaction, so it would end the next one of the epoch halfway.
-    pub(super) spent_epochs: Mutex<BTreeSet<(i64, i16)>>,
+    pub(super) spent_epochs: Arc<SpentEpochs>,
+}
+
+/// The producer ids and epochs of which a request may still be on its way. No request names its
+/// transaction, so that one would give old offsets to the next one of the epoch, or end it halfway.
+#[derive(Default)]
+pub(super) struct SpentEpochs(Mutex<BTreeSet<(i64, i16)>>);
+
+impl SpentEpochs {
+    /// Notes the outcome of one attempt at a request, and passes it on.
+    fn note(&self, producer: ProducerEpoch, attempt: Result<()>) -> Result<()> {
+        attempt.inspect_err(|error| {
+            if error.kind() == ErrorKind::OutcomeUnknown {
+                self.0.lock().insert((producer.id, producer.epoch));
+            }
+        })
+    }
 }
 
 impl Transactions {
@@ -59,12 +73,7 @@ impl Transactions {
         let (network, target) = (self.network(), Target::Transaction(id));
         network.retry(Instant::now(), || {
             let ended = network.call(target, &request, |it| read(it.error_code));
-            ended.inspect_err(|error| {
-                if error.kind() == ErrorKind::OutcomeUnknown {
-                    let mut spent = self.spent_epochs.lock();
-                    spent.insert((producer.id, producer.epoch));
-                }
-            })
+            self.spent_epochs.note(producer, ended)
         })
     }
 
@@ -109,7 +118,7 @@ impl Transactions {
                             .unwrap_or(codes::NONE),
                     )
                 });
-            match added {
+            match self.spent_epochs.note(producer, added) {
                 Err(error) if is_unknown_topic(&error) => {
                     self.topics.find_leaders(&names)?;
                     // Unless a topic is deleted, the coordinator has not heard of it yet.
@@ -132,9 +141,14 @@ impl Transactions {
             producer_epoch: producer.epoch,
             group_id: (*commit.group).into(),
         });
-        self.network()
-            .ask(Target::Transaction(id), &request, |it| check(it.error_code))?;
         let (network, id) = (self.topics.network.clone(), id.clone());
+        let spent_epochs = self.spent_epochs.clone();
+        network.retry(Instant::now(), || {
+            let added = network.call(Target::Transaction(&id), &request, |it| {
+                check(it.error_code)
+            });
+            spent_epochs.note(producer, added)
+        })?;
         let send = move |commit: &Commit, sender: &Committer| {
             let partition = |address: &Address, offset: &CommittedOffset| {
                 message!(TxnOffsetCommitRequestPartition {
@@ -158,10 +172,11 @@ impl Transactions {
                     })
                 }),
             });
-            network.call(Target::Group(&commit.group), &request, |response| {
+            let added = network.call(Target::Group(&commit.group), &request, |response| {
                 let mut partitions = response.topics.iter().flat_map(|it| &it.partitions);
                 partitions.try_for_each(|it| check(it.error_code))
-            })
+            });
+            spent_epochs.note(producer, added)
         };
         // The thread of the group knows the member's epoch, and changes it only between jobs.
         let link = self.groups.link(&commit.group)?;
@@ -195,7 +210,7 @@ impl TransactionBackend for Transactions {
                 to_producer(response.producer_id, response.producer_epoch)
             })?;
         if let Some(old) = current {
-            self.spent_epochs.lock().remove(&(old.id, old.epoch));
+            self.spent_epochs.0.lock().remove(&(old.id, old.epoch));
         }
         self.appends.register_transactional_id(id, producer.id);
         Ok(producer)
@@ -204,7 +219,7 @@ impl TransactionBackend for Transactions {
     /// Only the next request can tell whether the producer is fenced.
     fn is_current(&self, holder: Holder<'_>) -> Result<bool> {
         let ProducerEpoch { id, epoch } = holder.producer;
-        Ok(!self.spent_epochs.lock().contains(&(id, epoch)))
+        Ok(!self.spent_epochs.0.lock().contains(&(id, epoch)))
     }
 
     /// The protocol has one code for a successor and for a timeout.

@@ -146,6 +146,41 @@ pub(crate) fn limit_produce_entries(
     Ok(())
 }
 
+/// The bytes of records in the frame of a response to Fetch 13, found without decoding it.
+///
+/// The other bytes take many times their size once they are decoded.
+#[cfg(feature = "client")]
+pub(crate) fn fetched_records_len(frame: Bytes) -> Result<usize> {
+    let (mut body, mut len) = (decoder(frame)?, 0);
+    let mut scan = || {
+        // The header. Then the throttle time, the error code and the session id.
+        body.read_i32()?;
+        body.read_tagged_fields()?;
+        body.take_bytes(4 + 2 + 4)?;
+        for _ in 0..body.read_compact_array_len()?.get() {
+            body.read_uuid()?;
+            for _ in 0..body.read_compact_array_len()?.get() {
+                // The index, the error code and three offsets.
+                body.take_bytes(4 + 2 + 3 * 8)?;
+                let aborted = body.read_compact_nullable_array_len()?;
+                for _ in 0..aborted.map_or(0, |it| it.get()) {
+                    // The producer id and the first offset.
+                    body.take_bytes(8 + 8)?;
+                    body.read_tagged_fields()?;
+                }
+                // The preferred replica.
+                body.read_i32()?;
+                len += body.read_compact_nullable_bytes()?.map_or(0, |it| it.len());
+                body.read_tagged_fields()?;
+            }
+            body.read_tagged_fields()?;
+        }
+        Ok::<_, kafka_wire_core::DecodeError>(())
+    };
+    scan().map_err(malformed)?;
+    Ok(len)
+}
+
 /// The whole frame of a response.
 pub(crate) fn encode_response<M: KafkaResponse>(
     response: &M,

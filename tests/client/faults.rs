@@ -2,6 +2,10 @@
 
 use super::*;
 use annals::disk::SimDisk;
+use annals::{Reset, StartAt};
+use kafka_wire::metadata_response::MetadataResponseBroker;
+use kafka_wire::{FetchResponse, MetadataResponse, OffsetCommitResponse, ProduceResponse};
+use kafka_wire_core::{ApiVersion, BytesMut, DecodeLimits, Decoder, KafkaDecode, KafkaEncode};
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -9,9 +13,20 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 const PRODUCE: u16 = 0;
+const FETCH: u16 = 1;
 const LIST_OFFSETS: u16 = 2;
+const METADATA: u16 = 3;
+const OFFSET_COMMIT: u16 = 8;
 const INIT_PRODUCER_ID: u16 = 22;
 const END_TXN: u16 = 26;
+const TXN_OFFSET_COMMIT: u16 = 28;
+
+const UNKNOWN_SERVER_ERROR: i16 = -1;
+const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
+const MESSAGE_TOO_LARGE: i16 = 10;
+const NOT_ENOUGH_REPLICAS: i16 = 19;
+const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
+const UNKNOWN_LEADER_EPOCH: i16 = 75;
 
 /// Decides for the API key of each response whether it gets through. Otherwise the connection ends.
 type Rule = Box<dyn FnMut(u16, &mut Vec<u8>) -> bool + Send>;
@@ -84,6 +99,50 @@ fn forward(client: TcpStream, server: TcpStream, rule: Arc<Mutex<Rule>>) {
         {}
         let _ = sockets[0].shutdown(Shutdown::Both);
     });
+}
+
+/// Changes the response in a frame, which has the version that the client uses.
+fn edit<M: KafkaDecode + KafkaEncode>(
+    frame: &mut Vec<u8>,
+    version: i16,
+    change: impl FnOnce(&mut M),
+) {
+    // The length, the correlation id, and a count of tagged fields come first.
+    let (body, version) = (frame.split_off(9), ApiVersion::new(version));
+    let mut decoder = Decoder::new(body.into(), DecodeLimits::default()).unwrap();
+    let (mut response, mut body) = (M::decode(&mut decoder, version).unwrap(), BytesMut::new());
+    change(&mut response);
+    response.encode_into(&mut body, version).unwrap();
+    extend(frame, &body);
+}
+
+fn extend(frame: &mut Vec<u8>, bytes: &[u8]) {
+    frame.extend_from_slice(bytes);
+    let len = frame.len() as u32 - 4;
+    frame[..4].copy_from_slice(&len.to_be_bytes());
+}
+
+fn set_produce_code(frame: &mut Vec<u8>, code: i16) {
+    edit(frame, 10, |response: &mut ProduceResponse| {
+        response.responses[0].partition_responses[0].error_code = code;
+    });
+}
+
+/// Lets metadata list these brokers, with node ids from 0.
+fn set_brokers(metadata: &mut MetadataResponse, addresses: &[String]) {
+    let describe = |(address, node_id): (&String, i32)| {
+        let (host, port) = address.split_once(':').unwrap();
+        let mut broker = MetadataResponseBroker::default();
+        (broker.node_id, broker.host, broker.port) = (node_id, host.into(), port.parse().unwrap());
+        broker
+    };
+    metadata.brokers = addresses.iter().zip(0..).map(describe).collect();
+}
+
+fn set_leader(metadata: &mut MetadataResponse, node_id: i32, epoch: i32) {
+    for partition in metadata.topics.iter_mut().flat_map(|it| &mut it.partitions) {
+        (partition.leader_id, partition.leader_epoch) = (node_id, epoch);
+    }
 }
 
 fn in_memory() -> Broker {
@@ -307,6 +366,279 @@ fn a_commit_that_was_sent_twice_cannot_end_the_next_transaction() -> Result<()> 
         stored.last_stable_offset() == 6
     });
     assert_eq!(values(&stored), ["a", "b", "c"]);
+    Ok(())
+}
+
+#[test]
+fn offsets_that_were_sent_twice_cannot_join_the_next_transaction() -> Result<()> {
+    let proxy = Proxied::new();
+    let _served = proxy.serve(in_memory());
+    let broker = Broker::connect(&proxy.address)?;
+    broker.create_topic("t", TopicOptions::new())?;
+    let consumer = broker.consumer().group("g").assign([("t", 0)]).build()?;
+    let mut producer = broker.transactional_producer("id").build()?;
+    let (new_epochs, mut is_first) = (Arc::new(AtomicU64::new(0)), true);
+    let counted = new_epochs.clone();
+    proxy.set(move |key, _| {
+        counted.fetch_add(u64::from(key == INIT_PRODUCER_ID), SeqCst);
+        key != TXN_OFFSET_COMMIT || !std::mem::take(&mut is_first)
+    });
+    let mut transaction = producer.begin()?;
+    transaction.send_offsets(&consumer, [(("t", 0), 0)])?;
+    transaction.commit()?;
+    drop(producer.begin()?);
+    assert_ne!(new_epochs.load(SeqCst), 0);
+    Ok(())
+}
+
+#[test]
+fn a_batch_that_has_overtaken_a_refused_one_is_not_stored_again() -> Result<()> {
+    let proxy = Proxied::new();
+    let served = proxy.serve(in_memory());
+    let broker = Broker::connect(&proxy.address)?;
+    let topic = broker.create_topic("t", TopicOptions::new())?;
+    let (log, stored) = (topic.partition(0)?, served.broker.topic("t")?.partition(0)?);
+    // These are the responses of a leader that forgets the producer after its first batch. It
+    // refuses the second, takes the third, and then finds the second out of order.
+    let mut codes = [0, NOT_ENOUGH_REPLICAS, 0, OUT_OF_ORDER_SEQUENCE_NUMBER].into_iter();
+    let (open, gate) = std::sync::mpsc::channel::<()>();
+    proxy.set(move |key, frame| {
+        if key == PRODUCE {
+            let _ = gate.recv();
+            set_produce_code(frame, codes.next().unwrap_or(0));
+        }
+        true
+    });
+    let receipts = [(); 3].map(|()| log.append([Record::new(&[7; 300_000])]));
+    drop(open);
+    let kinds = receipts.map(|it| it.wait().err().map(|error| error.kind()));
+    assert_eq!(stored.log_end_offset(), 3);
+    assert_eq!(
+        kinds,
+        [
+            None,
+            Some(ErrorKind::Conflict),
+            Some(ErrorKind::OutcomeUnknown)
+        ]
+    );
+    assert_eq!(log.append([Record::new("later")]).wait()?.offset(), 3);
+    Ok(())
+}
+
+#[test]
+fn an_unexpected_error_code_leaves_the_outcome_of_a_batch_unknown() -> Result<()> {
+    let proxy = Proxied::new();
+    let _served = proxy.serve(in_memory());
+    let broker = Broker::connect(&proxy.address)?;
+    let topic = broker.create_topic("t", TopicOptions::new())?;
+    let mut codes = [
+        UNKNOWN_SERVER_ERROR,
+        0,
+        UNKNOWN_SERVER_ERROR,
+        MESSAGE_TOO_LARGE,
+    ]
+    .into_iter();
+    proxy.set(move |key, frame| {
+        if key == PRODUCE {
+            set_produce_code(frame, codes.next().unwrap_or(0));
+        }
+        true
+    });
+    let log = topic.partition(0)?;
+    assert_eq!(log.append([Record::new("a")]).wait()?.offset(), 0);
+    assert_eq!(
+        kind(log.append([Record::new("b")]).wait()),
+        ErrorKind::OutcomeUnknown
+    );
+    assert_eq!(values(&log), ["a", "b"]);
+    Ok(())
+}
+
+#[test]
+fn a_leader_that_is_cut_off_causes_no_reset() -> Result<()> {
+    let (proxies, disk) = ([(); 2].map(|()| Proxied::new()), SimDisk::new(1));
+    let current = proxies[1].serve(Broker::options().open_in(disk.root())?);
+    let topic = current.broker.create_topic("t", TopicOptions::new())?;
+    topic.partition(0)?.append([Record::new("old")]).wait()?;
+    let _cut_off = proxies[0].serve(Broker::options().open_in(disk.after_kill().root())?);
+    topic.partition(0)?.append([Record::new("new"); 2]).wait()?;
+    // Each names itself as the leader. The real epoch of both is 0, so the older one has to be -1.
+    for (proxy, node_id) in proxies.iter().zip(0..) {
+        let addresses = [0, 1, 1].map(|index| proxies[index].address.clone());
+        proxy.set(move |key, frame| {
+            if key == METADATA {
+                edit(frame, 12, |metadata| {
+                    set_brokers(metadata, &addresses);
+                    set_leader(metadata, node_id, node_id - 1);
+                });
+            }
+            true
+        });
+    }
+    let broker = Broker::connect(&proxies[0].address)?;
+    let options = broker
+        .consumer()
+        .assign([("t", 0)])
+        .start_at(StartAt::Offset(2));
+    let mut consumer = options.reset_beyond_end(Reset::Earliest).build()?;
+    assert_eq!(consumer.poll(LONG)?.first().unwrap().offset(), 2);
+    // This asks the old leader again, whose claim must not count.
+    broker.maintain();
+    let log = broker.topic("t")?.partition(0)?;
+    assert_eq!(log.append([Record::new("x")]).wait()?.offset(), 3);
+    Ok(())
+}
+
+#[test]
+fn a_leader_that_is_behind_the_known_epoch_serves_no_fetch() -> Result<()> {
+    let proxy = Proxied::new();
+    let served = proxy.serve(in_memory());
+    served.broker.create_topic("t", TopicOptions::new())?;
+    let (sender, codes) = std::sync::mpsc::channel();
+    proxy.set(move |key, frame| {
+        match key {
+            METADATA => edit(frame, 12, |metadata| set_leader(metadata, 0, 1)),
+            FETCH => edit(frame, 13, |response: &mut FetchResponse| {
+                let _ = sender.send(response.responses[0].partitions[0].error_code);
+            }),
+            _ => {}
+        }
+        true
+    });
+    let broker = Broker::connect(&proxy.address)?;
+    let options = broker.consumer().assign([("t", 0)]);
+    let mut consumer = options.start_at(StartAt::Offset(0)).build()?;
+    consumer.poll(Duration::ZERO)?;
+    assert_eq!(codes.recv_timeout(LONG), Ok(UNKNOWN_LEADER_EPOCH));
+    Ok(())
+}
+
+#[test]
+fn a_topic_is_not_deleted_because_a_load_balancer_has_chosen_another_broker() -> Result<()> {
+    let balancer = Proxied::new();
+    let served = Served::new(KafkaOptions::new());
+    *balancer.target.lock().unwrap() = Some(served.server.address());
+    served.broker.create_topic("t", TopicOptions::new())?;
+    let set_code = |code| {
+        let addresses = [(); 2].map(|()| served.server.address().to_string());
+        balancer.set(move |key, frame| {
+            if key == METADATA {
+                edit(frame, 12, |metadata| {
+                    set_brokers(metadata, &addresses);
+                    for topic in metadata.topics.iter_mut().filter(|it| it.error_code == 0) {
+                        topic.error_code = code;
+                    }
+                });
+            }
+            true
+        });
+    };
+    set_code(0);
+    let broker = Broker::connect(&balancer.address)?;
+    let log = broker.topic("t")?.partition(0)?;
+    set_code(UNKNOWN_TOPIC_OR_PARTITION);
+    broker.maintain();
+    log.append([Record::new("x")]).wait()?;
+
+    set_code(0);
+    let broker = Broker::connect(&balancer.address)?;
+    broker.delete_topic("t")?;
+    assert_eq!(kind(broker.topic("t")), ErrorKind::NotFound);
+    Ok(())
+}
+
+#[test]
+fn a_repeated_start_does_not_replace_the_offset_of_a_transaction() -> Result<()> {
+    let proxy = Proxied::new();
+    let served = proxy.serve(in_memory());
+    let broker = Broker::connect(&proxy.address)?;
+    let log = broker
+        .create_topic("t", TopicOptions::new())?
+        .partition(0)?;
+    log.append([Record::new("x"); 2]).wait()?;
+    let (sender, refusals) = std::sync::mpsc::channel();
+    proxy.set(move |key, frame| {
+        if key == OFFSET_COMMIT {
+            edit(frame, 9, |response: &mut OffsetCommitResponse| {
+                response.topics[0].partitions[0].error_code = UNKNOWN_SERVER_ERROR;
+            });
+            let _ = sender.send(());
+        }
+        true
+    });
+    let options = broker.consumer().group("g").subscribe(["t"]);
+    let mut starting = options.start_at(StartAt::Latest).build()?;
+    wait_until("the start has failed", || {
+        starting.poll(Duration::ZERO).unwrap();
+        refusals.try_recv().is_ok()
+    });
+
+    log.append([Record::new("x"); 3]).wait()?;
+    let mut producer = broker.transactional_producer("id").build()?;
+    let mut transaction = producer.begin()?;
+    transaction.send_offsets(&starting, [(("t", 0), 5)])?;
+    transaction.commit()?;
+    proxy.set(|_, _| true);
+    starting.poll(Duration::ZERO)?;
+    broker.maintain();
+    assert_eq!(
+        served.broker.describe_group("g")?.partitions[0].lag(),
+        Some(0)
+    );
+    Ok(())
+}
+
+#[test]
+fn a_response_that_drips_is_given_up() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let drip = thread::spawn(move || {
+        let (mut socket, start) = (listener.accept().unwrap().0, Instant::now());
+        // These bytes also announce a length of 65,537.
+        let mut bytes = [0, 1].into_iter().cycle();
+        while socket.write_all(&[bytes.next().unwrap()]).is_ok() {
+            assert!(start.elapsed() < LONG, "the client still waits");
+            thread::sleep(Duration::from_millis(20));
+        }
+    });
+    let options = ClientOptions::new().timeout(Duration::from_secs(1));
+    assert_eq!(kind(options.connect(address)), ErrorKind::Unavailable);
+    drip.join().unwrap();
+}
+
+#[test]
+fn only_records_can_make_a_response_very_large() -> Result<()> {
+    const LARGE: usize = 17 << 20;
+    let proxy = Proxied::new();
+    let served = proxy.serve(in_memory());
+    let options = TopicOptions::new().batch_bytes_max(2 * LARGE as u32);
+    let stored = served.broker.create_topic("t", options)?.partition(0)?;
+    stored.append([Record::new(&vec![7; LARGE])]).wait()?;
+    let broker = Broker::connect(&proxy.address)?;
+    let log = broker.topic("t")?.partition(0)?;
+    let (fetches, mut is_first) = (Arc::new(AtomicU64::new(0)), true);
+    let counted = fetches.clone();
+    proxy.set(move |key, frame| {
+        counted.fetch_add(u64::from(key == FETCH), SeqCst);
+        if key == FETCH && std::mem::take(&mut is_first) {
+            extend(frame, &vec![0; LARGE]);
+        }
+        true
+    });
+    let records = log.read(0).until(1).next().unwrap()?;
+    assert_eq!(records.first().unwrap().value().len(), LARGE);
+    assert!(fetches.load(SeqCst) > 1, "the first response was accepted");
+
+    proxy.set(|key, frame| {
+        if key == METADATA {
+            extend(frame, &vec![0; LARGE]);
+        }
+        true
+    });
+    assert_eq!(
+        kind(Broker::connect(&proxy.address)),
+        ErrorKind::Unavailable
+    );
     Ok(())
 }
 
