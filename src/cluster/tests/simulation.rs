@@ -11,6 +11,7 @@ mod neighbours;
 mod producers;
 mod reads;
 mod snapshots;
+mod transactions;
 
 use crate::broker::{Broker, BrokerOptions};
 use crate::clock::{Clock, Timestamp};
