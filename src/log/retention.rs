@@ -208,6 +208,34 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_replica_gives_up_no_records_of_an_open_transaction() -> Result<()> {
+        use crate::log::producer_state::tests::{marker, plain, transactional};
+        use crate::record::{Condition, Outcome};
+
+        let mut options = crate::Broker::options().maintenance(crate::Maintenance::Manual);
+        options.shared.cleanup = Cleanup::External;
+        let broker = options.open_in_memory()?;
+        let settings = crate::TopicOptions::new().retention(Retention::Bytes(1 << 30));
+        let log = broker.create_topic("t", settings)?.log(0)?;
+        let append = |mut batch, condition| log.try_append_sealed(&mut batch, condition);
+        append(plain(&[("key", "before")]), Condition::None)?;
+        log.roll()?;
+        append(
+            transactional((1, 0, 0), &[("key", "open")]),
+            Condition::InTransaction(0),
+        )?;
+        log.roll()?;
+
+        let evictable_end = || oldest_evictable(&log).map(|it| it.end);
+        assert_eq!(evictable_end(), Some(1));
+        log.lock_upkeep_for_write()?.delete_before(1)?;
+        assert_eq!(evictable_end(), None);
+        append(marker((1, 0), 0, Outcome::Committed), Condition::None)?;
+        assert_eq!(evictable_end(), Some(2));
+        Ok(())
+    }
+
     // SEMANTICS 17
     #[test]
     fn only_the_oldest_segments_go() {
