@@ -7,6 +7,7 @@ use crate::client::groups::{Committer, Groups, list_entries};
 use crate::client::network::{Network, Target};
 use crate::client::topics::{Address, Topics};
 use crate::coordinator::{Commit, CommittedOffset, ProducerEpoch};
+use crate::error::Reason;
 use crate::partition::Condition;
 use crate::protocol::codes;
 use crate::protocol::wire::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
@@ -52,7 +53,7 @@ impl Transactions {
         &self.topics.network
     }
 
-    /// An abort also succeeds if the producer has no transaction that it could abort.
+    /// An abort also succeeds if the producer has no transaction to abort, unless it is fenced.
     fn end(&self, id: &str, producer: ProducerEpoch, outcome: Outcome) -> Result<()> {
         let request = message!(EndTxnRequest {
             transactional_id: id.into(),
@@ -63,7 +64,9 @@ impl Transactions {
         let read = |code: i16| match check(code) {
             Err(error)
                 if outcome == Outcome::Aborted
-                    && error.reason().is_some()
+                    && error
+                        .reason()
+                        .is_some_and(|it| it != Reason::OldProducerEpoch)
                     && !is_transient(&error) =>
             {
                 Ok(())
@@ -193,7 +196,8 @@ impl TransactionBackend for Transactions {
         timeout: Duration,
         current: Option<ProducerEpoch>,
     ) -> Result<ProducerEpoch> {
-        // If Kafka has to abort a transaction for a new epoch, it also fences the caller.
+        // Kafka aborts an open transaction for a new epoch, whoever asks, and fences its producer.
+        // So the caller has to end its own first, and must not ask if it has a successor.
         if let Some(producer) = current {
             self.end(id, producer, Outcome::Aborted)?;
         }

@@ -391,6 +391,29 @@ fn offsets_that_were_sent_twice_cannot_join_the_next_transaction() -> Result<()>
     Ok(())
 }
 
+/// Apache Kafka would abort the open transaction of the successor.
+#[test]
+fn a_fenced_producer_asks_for_no_new_epoch() -> Result<()> {
+    let proxy = Proxied::new();
+    let _served = proxy.serve(in_memory());
+    let broker = Broker::connect(&proxy.address)?;
+    let topic = broker.create_topic("t", TopicOptions::new())?;
+    let mut old = broker.transactional_producer("id").build()?;
+    broker.transactional_producer("id").build()?;
+    let new_epochs = Arc::new(AtomicU64::new(0));
+    let counted = new_epochs.clone();
+    proxy.set(move |key, _| {
+        counted.fetch_add(u64::from(key == INIT_PRODUCER_ID), SeqCst);
+        true
+    });
+    let mut transaction = old.begin()?;
+    transaction.send(&topic, Record::new("x"))?;
+    assert_eq!(kind(transaction.commit()), ErrorKind::Fenced);
+    assert_eq!(kind(old.begin()), ErrorKind::Fenced);
+    assert_eq!(new_epochs.load(SeqCst), 0);
+    Ok(())
+}
+
 #[test]
 fn a_batch_that_has_overtaken_a_refused_one_is_not_stored_again() -> Result<()> {
     let proxy = Proxied::new();
