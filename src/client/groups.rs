@@ -427,8 +427,10 @@ impl Membership for Seat {
         });
     }
 
-    fn is_deleted(&self, partition: &TopicPartition, _: Ownership) -> bool {
-        let is_deleted = self.member.is_deleted(&self.group.link.topics, partition);
+    fn is_deleted(&self, partition: &TopicPartition, ownership: Ownership) -> bool {
+        let is_deleted = self
+            .member
+            .is_deleted(&self.group.link.topics, partition, ownership);
         if is_deleted {
             self.queue(|worker, member| member.forget_deleted(&worker.topics));
         }

@@ -215,17 +215,20 @@ impl Member {
         }
     }
 
-    pub(super) fn is_deleted(&self, topics: &Topics, partition: &TopicPartition) -> bool {
-        let address = self
-            .state
-            .lock()
+    /// An ownership that has ended counts as deleted. The member may hold the same partition of a
+    /// new topic by now, and the consumer gives up the old one with its next poll in any case.
+    pub(super) fn is_deleted(
+        &self,
+        topics: &Topics,
+        partition: &TopicPartition,
+        ownership: Ownership,
+    ) -> bool {
+        let state = self.state.lock();
+        let held = state
             .held
             .get(partition)
-            .map(|it| it.address(partition));
-        address.map_or_else(
-            || topics.get(&partition.topic).is_none(),
-            |it| topics.is_deleted(&it),
-        )
+            .filter(|it| it.ownership == ownership);
+        held.is_none_or(|it| topics.is_deleted(&it.address(partition)))
     }
 
     pub(super) fn ensure_not_lost_while_late(&self, commit: &Commit) -> Result<()> {

@@ -81,6 +81,8 @@ struct Known {
     witness: Option<Endpoint>,
     /// Since when other brokers have lacked the topic. They may not have heard of it yet.
     missing_since: Option<Instant>,
+    /// Set while the handles of the topic are being closed.
+    is_deleted: bool,
 }
 
 /// The leader of a partition, and the highest leader epoch that any broker has reported for one.
@@ -187,8 +189,10 @@ impl Topics {
     }
 
     pub(super) fn is_deleted(&self, address: &Address) -> bool {
-        self.leader(address)
-            .is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        match self.known.lock().get(&address.partition.topic) {
+            Some(known) if known.topic.id() == address.topic_id => known.is_deleted,
+            _ => !self.network.is_closed(),
+        }
     }
 
     /// Asks for the leaders of these topics, after a request for them has failed.
@@ -300,7 +304,11 @@ impl Topics {
     }
 
     fn forget(&self, name: &str) {
-        // The handles are closed first, so that a consumer which is woken finds them closed.
+        // A member that finds a closed handle asks whether its topic is deleted.
+        if let Some(known) = self.known.lock().get_mut(name) {
+            known.is_deleted = true;
+        }
+        // Reads fail only after this, so that a consumer which they wake finds its handles closed.
         if let Ok(broker) = self.broker.upgrade() {
             broker.remove_remote_topic(name, &deleted(name));
         }
@@ -351,6 +359,7 @@ impl Topics {
             cluster_id: metadata.cluster_id.clone(),
             witness: metadata.is_one_broker.then(|| metadata.asked.clone()),
             missing_since: None,
+            is_deleted: false,
         };
         let mut all = self.known.lock();
         // Checked under the lock, because nothing would remove the topic after `close`.
