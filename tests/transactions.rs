@@ -1,12 +1,16 @@
 //! Transactions in process: their rules, and all or nothing after crashes, faults and backups.
 
+#[macro_use]
+#[path = "support/connect.rs"]
+mod connect;
 mod support;
 
 use annals::disk::{Fault, Operation, SimDisk};
 use annals::{Broker, Clock, Consumer, ErrorKind, Maintenance, Partition, Record, Result};
 use annals::{Retention, Timestamp, TopicOptions, TransactionalProducer};
+use connect::PollNow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use support::{any_disk, repeat, size};
 
 /// Each job goes to each of these.
@@ -24,6 +28,7 @@ impl World {
         let clock = Clock::manual(Timestamp::from_millis(0));
         let options = Broker::options().maintenance(Maintenance::Manual);
         let broker = options.clock(clock.clone()).open_in(disk.root())?;
+        let broker = connect::or_connected(broker);
         Ok(Self { broker, clock })
     }
 
@@ -58,6 +63,18 @@ impl World {
     fn consumer(&self) -> Result<Consumer> {
         let options = self.broker.consumer().group("workers").poll_records_max(2);
         options.subscribe(["jobs"]).build()
+    }
+
+    /// Apache Kafka confirms the end of a transaction before it has written the markers.
+    fn wait_for_markers(&self, output: (&str, u32)) -> Result<()> {
+        let (log, start) = (self.log(output)?, Instant::now());
+        while connect::foreign_address().is_some()
+            && log.last_stable_offset() < log.log_end_offset()
+        {
+            assert!(start.elapsed() < TIMEOUT, "a transaction is still open");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        Ok(())
     }
 
     fn numbers(&self, output: (&str, u32)) -> Result<Vec<u64>> {
@@ -108,6 +125,7 @@ impl World {
         let observer = observer.assign([("jobs", 0)]).build()?;
         let done = observer.committed(("jobs", 0))?.map_or(0, |it| it.offset);
         for output in OUTPUTS {
+            self.wait_for_markers(output)?;
             let log = self.log(output)?;
             assert_eq!(log.last_stable_offset(), log.log_end_offset(), "{output:?}");
             assert_eq!(self.numbers(output)?, Vec::from_iter(0..done), "{output:?}");
@@ -358,6 +376,7 @@ fn readers_wait_at_an_open_transaction_until_it_is_dropped() -> Result<()> {
     right.partition(0)?.append([number(2)]).wait()?;
     assert_eq!(world.numbers(("right", 0))?, [0; 0]);
     drop(transaction);
+    world.wait_for_markers(("right", 0))?;
     assert_eq!(world.numbers(("right", 0))?, [2]);
     Ok(())
 }
@@ -404,6 +423,7 @@ fn a_new_producer_fences_the_old_one() -> Result<()> {
     assert_eq!(stale.commit().unwrap_err().kind(), ErrorKind::Fenced);
     assert_eq!(old.begin().unwrap_err().kind(), ErrorKind::Fenced);
     transaction.commit()?;
+    world.wait_for_markers(("right", 0))?;
     assert_eq!(world.numbers(("right", 0))?, [2]);
     Ok(())
 }
@@ -437,16 +457,16 @@ fn the_next_owner_waits_for_the_offsets_of_a_transaction() -> Result<()> {
     let world = World::create(&SimDisk::new(1), JOB_COUNT)?;
     let (right, mut producer) = (world.broker.topic("right")?, world.unbuffered("a")?);
     let mut first = world.consumer()?;
-    assert_eq!(first.poll(Duration::ZERO)?.len(), 2);
+    assert_eq!(first.poll_now()?.len(), 2);
     let mut transaction = producer.begin()?;
     transaction.send_positions(&first)?;
     transaction.send(&right, number(1))?;
     drop(first);
 
     let mut second = world.consumer()?;
-    assert!(second.poll(Duration::ZERO)?.is_empty());
+    assert!(second.poll_now()?.is_empty());
     transaction.commit()?;
-    assert_eq!(second.poll(Duration::ZERO)?.first().unwrap().offset(), 2);
+    assert_eq!(second.poll(TIMEOUT)?.first().unwrap().offset(), 2);
     Ok(())
 }
 
@@ -455,7 +475,7 @@ fn a_member_that_has_lost_its_partition_cannot_commit() -> Result<()> {
     let world = World::create(&SimDisk::new(1), JOB_COUNT)?;
     let mut producer = world.broker.transactional_producer("a").build()?;
     let mut consumer = world.consumer()?;
-    consumer.poll(Duration::ZERO)?;
+    assert_eq!(consumer.poll_now()?.len(), 2);
     let mut transaction = producer.begin()?;
     transaction.send(&world.broker.topic("right")?, number(0))?;
     transaction.send_positions(&consumer)?;
@@ -475,6 +495,7 @@ fn a_transaction_ends_although_one_of_its_topics_was_deleted() -> Result<()> {
     transaction.send(&world.broker.topic("right")?, number(1))?;
     world.broker.delete_topic("left")?;
     transaction.commit()?;
+    world.wait_for_markers(("right", 0))?;
     assert_eq!(world.numbers(("right", 0))?, [1]);
     assert!(world.broker.health().is_ok());
     Ok(())
@@ -514,4 +535,12 @@ fn a_broker_with_an_open_transaction_founds_a_cluster() -> Result<()> {
     transaction.commit()?;
     assert_eq!(founded.check()?, 4);
     Ok(())
+}
+
+also_connected! {
+    readers_wait_at_an_open_transaction_until_it_is_dropped,
+    a_new_producer_fences_the_old_one,
+    the_next_owner_waits_for_the_offsets_of_a_transaction,
+    a_member_that_has_lost_its_partition_cannot_commit,
+    a_transaction_ends_although_one_of_its_topics_was_deleted,
 }

@@ -35,6 +35,8 @@ use std::time::{Duration, Instant};
 use support::TempDir;
 
 const SECOND: Duration = Duration::from_secs(1);
+/// A linger that does not end, also with the real clock of a connection.
+const FOR_EVER: Duration = Duration::from_secs(3600);
 
 /// A clock that stands still.
 fn clock() -> Clock {

@@ -226,10 +226,16 @@ fn an_earlier_flush_does_not_hide_an_error_from_a_later_one() -> Result<()> {
 #[test]
 fn the_receipt_of_a_flush_does_not_keep_a_producer_alive() -> Result<()> {
     let (broker, topic) = topic(1);
-    let producer = broker.producer().linger(SECOND).build()?;
+    let producer = broker.producer().linger(FOR_EVER).build()?;
     let flush = producer.flush();
     producer.send(&topic, Record::new("a"))?;
     drop(producer);
+    // With a connection, the record is on its way now.
+    topic.partition(0)?.flush().wait()?;
     assert_eq!(values(&topic.partition(0)?), ["a"]);
     flush.wait()
+}
+
+also_connected! {
+    the_receipt_of_a_flush_does_not_keep_a_producer_alive,
 }

@@ -300,7 +300,7 @@ fn a_deleted_topic_gives_clear_errors() {
     let (broker, topic) = topic(2);
     let (log, lingering) = (
         topic.partition(0).unwrap(),
-        broker.producer().linger(SECOND).build().unwrap(),
+        broker.producer().linger(FOR_EVER).build().unwrap(),
     );
     let direct = broker.producer().build().unwrap();
     let receipt = lingering.send_to(&topic, 0, Record::new("x")).unwrap();
@@ -339,11 +339,12 @@ fn a_deleted_topic_gives_clear_errors() {
 fn threads_that_create_and_delete_one_topic_agree() {
     let broker = open(&SimDisk::new(1)).unwrap();
     let created = AtomicUsize::new(0);
+    let rounds = if connect::is_connected() { 5 } else { 100 };
     thread::scope(|scope| {
         for thread in 0..4 {
             let (broker, created) = (&broker, &created);
             scope.spawn(move || {
-                for _ in 0..100 {
+                for _ in 0..rounds {
                     let topic = broker
                         .ensure_topic("t", TopicOptions::new())
                         .unwrap_or_else(|error| panic!("{error}"));
@@ -602,4 +603,11 @@ fn deleting_a_linked_topic_removes_its_records_from_the_other_disk() -> Result<(
     broker.delete_topic("t")?;
     assert_eq!(std::fs::read_dir(&elsewhere)?.count(), 0);
     broker.create_topic("t", TopicOptions::new()).map(drop)
+}
+
+also_connected! {
+    names_are_those_of_kafka,
+    a_change_of_options_can_look_at_the_topic,
+    a_deleted_topic_gives_clear_errors,
+    threads_that_create_and_delete_one_topic_agree,
 }

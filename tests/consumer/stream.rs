@@ -563,7 +563,7 @@ fn a_backlog_lets_other_tasks_run() -> Result<()> {
 #[tokio::test]
 async fn deliveries_move_into_tasks_and_threads() -> Result<()> {
     const COUNT: u64 = 500;
-    let broker = Broker::options().open_in_memory()?;
+    let broker = with_threads();
     let numbers = topic(&broker, 1).typed::<u64>();
     append(&numbers, 0, 0..COUNT);
     let stream = broker.consumer().group("g").events(&numbers)?;
@@ -692,4 +692,6 @@ also_connected! {
     a_seek_forgets_what_was_unfinished,
     a_dead_letter_does_not_return_to_its_own_topic,
     a_stream_ends_when_its_broker_is_closed,
+    a_graceful_stop_is_no_error_of_poll,
+    deliveries_move_into_tasks_and_threads,
 }

@@ -118,9 +118,10 @@ fn a_poll_can_be_consumed_by_value() -> annals::Result<()> {
     let topic = topic(&broker, 2);
     (0..2).for_each(|partition| append(&topic, partition, 0..3));
     let consumer = broker.consumer().assign([("t", 0), ("t", 1)]);
-    let records = consumer.build()?.poll(NOW)?;
+    let records = consumer.build()?.poll_now()?;
     let (expected, owned) = (seen(&records), records.into_iter());
-    assert_eq!(owned.len(), 6);
+    // With a connection, the records of the second partition may arrive later.
+    assert!(owned.len() == 6 || crate::connect::is_connected() && owned.len() == 3);
     let owned = owned.map(|record| (record.partition(), record.offset()));
     assert_eq!(owned.collect::<Vec<_>>(), expected);
     Ok(())
@@ -164,4 +165,5 @@ also_connected! {
     an_error_of_decoding_names_and_carries_its_record,
     a_record_that_was_read_is_sent_on_unchanged,
     a_bad_value_in_a_table_is_an_error_of_its_key_alone,
+    a_poll_can_be_consumed_by_value,
 }

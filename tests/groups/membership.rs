@@ -201,7 +201,7 @@ fn a_waker_that_panics_leaves_no_other_member_asleep() {
     for _ in 0..4 {
         members
             .iter_mut()
-            .for_each(|member| assert!(member.poll(NOW).unwrap().is_empty()));
+            .for_each(|member| assert!(member.poll_now().unwrap().is_empty()));
     }
     let flag = Arc::new(Flag(AtomicBool::new(false)));
     let wakers = [Waker::from(Arc::new(Panics)), Waker::from(flag.clone())];
@@ -216,6 +216,7 @@ fn a_waker_that_panics_leaves_no_other_member_asleep() {
         .broker
         .alter_topic("t", |options| options.partitions(4))
         .unwrap();
+    connect::settle(|| Ok(flag.0.load(Ordering::Relaxed)), |is_woken| *is_woken).unwrap();
     assert!(
         flag.0.load(Ordering::Relaxed),
         "it does not hear of its new partition"
@@ -251,4 +252,5 @@ also_connected! {
     a_member_that_comes_gets_its_share_after_the_others_gave_it_up,
     a_panic_in_the_rebalance_function_does_not_stop_the_group,
     a_member_that_leaves_takes_over_nothing,
+    a_waker_that_panics_leaves_no_other_member_asleep,
 }

@@ -189,8 +189,9 @@ fn a_member_that_commits_gets_no_error_while_its_topic_is_deleted() {
         .auto_commit_every(NOW)
         .build()
         .unwrap();
+    let rounds = if connect::is_connected() { 3 } else { 300 };
     let deleting = std::thread::spawn(move || {
-        for _ in 0..300 {
+        for _ in 0..rounds {
             append(&world.topic("t", 1), 0, 1000);
             while world.committed("t", 0).is_none() {
                 std::thread::yield_now();
@@ -284,4 +285,5 @@ also_connected! {
     a_rule_finds_a_topic_that_is_created_while_it_is_first_asked,
     a_deleted_topic_does_not_stop_the_commits_of_others,
     a_record_of_a_deleted_topic_commits_nothing_in_a_new_one,
+    a_member_that_commits_gets_no_error_while_its_topic_is_deleted,
 }

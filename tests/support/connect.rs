@@ -84,7 +84,7 @@ pub fn run<T>(test: impl FnOnce() -> T) -> T {
 
 /// Calls `poll` once. With a connected broker, calls it after each round trip until it finds
 /// something, so that the result does not depend on the speed of the network.
-fn settle<T>(mut poll: impl FnMut() -> Result<T>, is_found: impl Fn(&T) -> bool) -> Result<T> {
+pub fn settle<T>(mut poll: impl FnMut() -> Result<T>, is_found: impl Fn(&T) -> bool) -> Result<T> {
     let Some(broker) = connected() else {
         return poll();
     };
