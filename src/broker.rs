@@ -29,11 +29,9 @@ pub(crate) use backend::Alteration;
 pub(crate) use backend::Leadership;
 pub(crate) use backend::{Backend, Leaders};
 pub(crate) use groups::{GroupBackend, Membership};
-#[cfg(feature = "cluster")]
-pub(crate) use replicated::CLUSTER_DIRECTORY;
-pub(crate) use replicated::Peers;
 #[cfg(any(feature = "cluster", feature = "client"))]
 pub(crate) use replicated::WeakBroker;
+pub(crate) use replicated::{CATALOG_COPY, CLUSTER_DIRECTORY, Peers};
 #[cfg(feature = "cluster")]
 pub(crate) use transaction_log::read_transactions;
 pub(crate) use transaction_log::{TRANSACTIONS_TOPIC, decode_transaction};
@@ -277,11 +275,12 @@ impl BrokerOptions {
             }
         }
         failures.extend(directory.remove_leftovers().err());
+        let is_alone = self.peers.is_none();
         let broker = self.open_with(directory, Some(lock))?;
         for error in failures {
             broker.monitor().failed_once(Activity::Deletion, &error);
         }
-        if has_transactions && !broker.is_replicated() {
+        if has_transactions && is_alone {
             broker.recover_transactions();
         }
         broker.monitor().send_events();
@@ -317,9 +316,12 @@ impl BrokerOptions {
     /// # Errors
     /// As for [`Broker::open_read_only`].
     pub fn open_read_only(self, path: impl AsRef<Path>) -> Result<Broker> {
-        let directory = RealDirectory::open(path)?;
-        refuse_others(&directory)?;
-        self.open_with(Arc::new(directory), None)
+        self.open_read_only_in(Arc::new(RealDirectory::open(path)?))
+    }
+
+    pub(crate) fn open_read_only_in(self, directory: Arc<dyn Directory>) -> Result<Broker> {
+        refuse_others(&*directory)?;
+        self.open_with(directory, None)
     }
 
     pub(crate) fn open_with(
@@ -1135,6 +1137,11 @@ impl Broker {
             (None, None) => return,
         };
         topic.set_source(source);
+    }
+
+    /// As [`Backend::barrier`].
+    pub(crate) fn barrier(&self) -> Result<()> {
+        self.backend().barrier()
     }
 
     /// The brokers, and which of them leads each partition. This does not wait for the network.

@@ -12,25 +12,30 @@
 //! If the broker has transactions, the offsets and the partitions with producer ids are a part of
 //! step 3 (see [`transactions`]), which then comes before step 2.
 //!
+//! A broker of a cluster keeps its offsets and transactions elsewhere: see [`replicas`].
+//!
 //! If a change of the source spoils a step, the step is repeated.
 
 mod cut;
+mod replicas;
 mod snapshot;
 mod target;
 mod transactions;
 
-use crate::broker::{Broker, TRANSACTIONS_TOPIC, UNFINISHED_BACKUP};
+use crate::broker::{Broker, CLUSTER_DIRECTORY, TRANSACTIONS_TOPIC, UNFINISHED_BACKUP};
 use crate::disk::{Directory, RealDirectory};
 use crate::error::unless;
 use crate::group::OFFSETS_TOPIC;
 use crate::log::journal::FileName;
 use crate::log::state::StateFile;
 use crate::record::TopicPartition;
+use crate::replication::shard_of;
 use crate::schedule::{self, Maintenance};
 use crate::settings::TopicOptions;
 use crate::topic::{self, UNNAMED, check_name};
 use crate::topology::{DEFINITIONS_TOPIC, Definition, checkpoints_topic};
 use crate::{Error, ErrorKind, Result};
+use replicas::Replicas;
 use snapshot::{Part, Snapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -63,6 +68,9 @@ pub struct BackupReport {
     pub total_bytes: u64,
     /// The bytes that were copied from the broker.
     pub copied_bytes: u64,
+    /// The partitions whose records are not in the backup, because only other brokers of the cluster
+    /// have them.
+    pub missing_partitions: Vec<TopicPartition>,
 }
 
 impl Broker {
@@ -83,6 +91,11 @@ impl Broker {
     /// the last step, which puts the new files in place, is interrupted, the directory cannot be
     /// opened until a later call has succeeded. To always have a backup, take turns with two
     /// directories.
+    ///
+    /// In a cluster, this copies the partitions of which this broker has a replica, and the offsets of
+    /// all groups. `Cluster::detach` restores such a backup. If the broker is only open for reading,
+    /// its replicas may be a moment behind the cluster and each other. Then the last transactions
+    /// and results of processes may be incomplete.
     ///
     /// For a moment, this keeps a file open for each partition that processes or transactions use.
     ///
@@ -108,7 +121,9 @@ impl Broker {
     /// - `Locked`: the directory is open for writing, or another backup writes to it.
     /// - `Corrupt`: what has to be copied is damaged.
     /// - `Conflict`: the broker has deleted or truncated records faster than they could be copied.
-    /// - `Unsupported`: the broker belongs to a cluster.
+    /// - `Unsupported`: the broker belongs to a cluster, and annals was built without that feature.
+    /// - `Unavailable`, `OutcomeUnknown`: most brokers of the cluster do not respond. A broker that
+    ///   is open for reading does not need them.
     /// - `ReadOnly`: a power cut has left records in the journal. Open the broker for writing once.
     /// - `NoSpace`, `TooManyFiles`, `ReadOnly`, `Io`: a file cannot be read or written.
     /// - `Closed`: the broker was closed.
@@ -128,8 +143,9 @@ impl Broker {
         ensure_empty_or_backup(&*directory)?;
         // The backup copies only the files of the partitions.
         self.ensure_journal_is_replayed()?;
+        let replicas = Replicas::find(self)?;
         let _lock = schedule::lock(&*directory, Maintenance::Background)?;
-        let mut backup = Backup::begin(source, directory)?;
+        let mut backup = Backup::begin(source, replicas, directory)?;
         if let Err(error) = retry(|| backup.stage()) {
             backup.discard_staged();
             return Err(error);
@@ -140,6 +156,8 @@ impl Broker {
 
 struct Backup {
     source: Arc<dyn Directory>,
+    /// `None` if the broker works alone.
+    replicas: Option<Replicas>,
     target: Arc<dyn Directory>,
     /// The target had a finished backup.
     was_finished: bool,
@@ -183,7 +201,11 @@ impl TopicCopy {
 
 impl Backup {
     /// Looks at what the target has, and makes sure that it may be replaced.
-    fn begin(source: Arc<dyn Directory>, target: Arc<dyn Directory>) -> Result<Self> {
+    fn begin(
+        source: Arc<dyn Directory>,
+        replicas: Option<Replicas>,
+        target: Arc<dyn Directory>,
+    ) -> Result<Self> {
         let names = target.names()?;
         let has = |file: &str| names.iter().any(|name| name == file);
         if names.iter().any(|name| FileName::parse(name).is_some()) {
@@ -197,6 +219,7 @@ impl Backup {
         }
         let mut backup = Self {
             source,
+            replicas,
             target: target.clone(),
             was_finished: has(MANIFEST) && !has(UNFINISHED_BACKUP),
             copies: BTreeMap::new(),
@@ -230,6 +253,13 @@ impl Backup {
     /// swapped the directories, or the disk of the source may not be mounted.
     fn ensure_replaceable(&self) -> Result<()> {
         let path = self.target.path().display();
+        if replicas::has_replicas(&*self.target)? {
+            bail!(
+                AlreadyExists,
+                "{path} has become a broker of a cluster since the last backup: choose another \
+                 directory"
+            );
+        }
         let ends = self.read_manifest()?;
         for ((name, _), copy) in &self.copies {
             let known = ends.get(name).into_iter().flatten().copied();
@@ -288,6 +318,9 @@ impl Backup {
 
     fn stage(&mut self) -> Result<()> {
         self.staged.clear();
+        if let Some(replicas) = &mut self.replicas {
+            replicas.copy_catalog()?;
+        }
         let transactional = self.topics_of_transactions()?;
         let mut partition_counts = self.partition_counts()?;
         if transactional.is_empty() {
@@ -403,14 +436,25 @@ impl Backup {
         partitions.sort_by_key(|(id, ..)| !cut::is_changelog(id));
 
         let directories = partitions.iter().map(|(id, _, it)| (id, it));
-        let mut moment = Moment::find(directories.collect())?;
+        let mut moment = match &mut self.replicas {
+            None => Moment::find(directories.collect())?,
+            Some(_) if of_transactions.is_empty() => Moment::default(),
+            Some(replicas) => Moment::find_in_cluster(directories.collect(), replicas)?,
+        };
         let mut first_visits = Vec::new();
         for (id, _, directory) in &partitions {
             let first = Snapshot::describe(directory).map_err(|it| it.at(id))?;
             first_visits.push((first.state, first.start()..first.end()));
         }
         let mut logs = BTreeMap::new();
+        let mut was_changelog = None;
         for ((id, topic_id, directory), (state, before)) in partitions.iter().zip(first_visits) {
+            // The cut relies on two orders: the first visits precede the checkpoints, and those
+            // precede the other partitions. Replicas keep them only if they catch up in between.
+            let is_changelog = Some(cut::is_changelog(id));
+            if std::mem::replace(&mut was_changelog, is_changelog) != is_changelog {
+                self.replicas.iter().try_for_each(Replicas::catch_up)?;
+            }
             let copy = self.partition_copy(id, *topic_id);
             let floor = moment.floor(id).unwrap_or(before.end);
             let is_needed = |part: &Part| {
@@ -459,7 +503,11 @@ impl Backup {
     /// The topics that transactions may have changed. It is empty if there never was one.
     fn topics_of_transactions(&self) -> Result<BTreeSet<String>> {
         let names = self.source.names()?;
-        if !names.iter().any(|name| name == TRANSACTIONS_TOPIC) {
+        let has_transactions = match &self.replicas {
+            Some(replicas) => replicas.has_transactions()?,
+            None => names.iter().any(|name| name == TRANSACTIONS_TOPIC),
+        };
+        if !has_transactions {
             return Ok(BTreeSet::new());
         }
         let mut topics = BTreeSet::from([TRANSACTIONS_TOPIC.into(), OFFSETS_TOPIC.into()]);
@@ -515,7 +563,8 @@ impl Backup {
         }
     }
 
-    fn install(self) -> Result<BackupReport> {
+    fn install(mut self) -> Result<BackupReport> {
+        let replicas = self.replicas.take();
         self.mark_unfinished()?;
         let target = &*self.target;
         let mut report = BackupReport::default();
@@ -528,7 +577,7 @@ impl Backup {
             .collect();
         for name in target.names()? {
             let is_topic = name.starts_with(UNNAMED) || self.is_old_topic(&name)?;
-            if is_topic && !kept.contains(&name) {
+            if is_topic && !kept.contains(&name) || name == CLUSTER_DIRECTORY {
                 target.remove_directory(&name)?;
             }
         }
@@ -551,10 +600,22 @@ impl Backup {
             if copy.directory_name != *name {
                 target.rename(&copy.directory_name, name)?;
             }
-            report.topic_count += usize::from(name != OFFSETS_TOPIC);
+            if name != OFFSETS_TOPIC {
+                report.topic_count += 1;
+                let is_missing = |number: &u32| {
+                    let shard = shard_of(topic.id, *number);
+                    replicas.as_ref().is_some_and(|it| !it.has(shard))
+                };
+                let missing = (0..topic.options.partitions).filter(is_missing);
+                let missing = missing.map(|number| TopicPartition::from((&**name, number)));
+                report.missing_partitions.extend(missing);
+            }
             ends.insert(name.clone(), used.iter().map(PartitionCopy::end).collect());
         }
 
+        if let Some(replicas) = replicas {
+            replicas.install(target)?;
+        }
         let manifest = target.create(MANIFEST)?;
         manifest.write_at(&serde_json::to_vec(&ends).expect("its keys are strings"), 0)?;
         manifest.sync()?;

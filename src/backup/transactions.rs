@@ -6,10 +6,11 @@
 //! the first of those. Opening the backup then finishes the transactions, as after a power cut.
 
 use super::changed;
+use super::replicas::Replicas;
 use super::snapshot::{Header, Snapshot};
 use crate::Result;
 use crate::broker::{TRANSACTIONS_TOPIC, decode_transaction};
-use crate::coordinator::{Status, TransactionState};
+use crate::coordinator::{Status, TransactionState, Transactions};
 use crate::disk::Directory;
 use crate::group::OFFSETS_TOPIC;
 use crate::record::{Outcome, TopicPartition};
@@ -48,10 +49,7 @@ impl Moment {
         let first = take_log()?;
         for (id, directory) in &directories {
             if ![&log_id, &offsets_id].contains(id) {
-                let listed = Snapshot::describe(directory).map_err(|it| it.at(id))?;
-                moment.floors.insert((*id).clone(), listed.end());
-                let headers = listed.parts.iter().map(|part| part.header);
-                moment.segments.extend(headers);
+                moment.note_floor(id, directory)?;
             }
         }
 
@@ -99,6 +97,41 @@ impl Moment {
         moment.producers = by_producer(states);
         moment.snapshots.insert(log_id, log);
         Ok(moment)
+    }
+
+    /// Like [`Moment::find`], for a broker of a cluster. Its catalog has the transactions and the
+    /// offsets, so the moment is that of the copy which `replicas` keeps.
+    pub(super) fn find_in_cluster(
+        directories: BTreeMap<&TopicPartition, &Arc<dyn Directory>>,
+        replicas: &mut Replicas,
+    ) -> Result<Self> {
+        let states = |all: Transactions| -> States {
+            all.iter()
+                .map(|(id, it)| (id.clone(), it.clone()))
+                .collect()
+        };
+        let mut moment = Self::default();
+        let before = states(replicas.copy_catalog()?);
+        for (id, directory) in directories {
+            moment.note_floor(id, directory)?;
+        }
+        let present = states(replicas.copy_catalog()?);
+        for (id, old) in &before {
+            if present.get(id).map(|it| it.producer.id) != Some(old.producer.id) {
+                return Err(changed("a transactional id has got another producer id"));
+            }
+        }
+        moment.before = by_producer(before);
+        moment.producers = by_producer(present);
+        Ok(moment)
+    }
+
+    fn note_floor(&mut self, id: &TopicPartition, directory: &Arc<dyn Directory>) -> Result<()> {
+        let listed = Snapshot::describe(directory).map_err(|it| it.at(id))?;
+        self.floors.insert(id.clone(), listed.end());
+        self.segments
+            .extend(listed.parts.iter().map(|part| part.header));
+        Ok(())
     }
 
     /// The offset from which [`Moment::end`] reads a partition.

@@ -71,6 +71,11 @@ pub(crate) trait Backend: PartitionSource {
     /// Does at once what the backend would otherwise do from time to time.
     fn catch_up(&self) {}
 
+    /// Blocks until this broker has applied all changes that any broker has acknowledged so far.
+    fn barrier(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// The leaders as they were a moment ago. This does not wait for the network.
     fn leaders(&self) -> Result<Leaders>;
 

@@ -9,6 +9,9 @@ use std::fmt;
 /// The directory in which a broker of a cluster stores its shards. No topic can have this name.
 pub(crate) const CLUSTER_DIRECTORY: &str = "~cluster";
 
+/// In a backup, [`CLUSTER_DIRECTORY`] has this file in place of the replicas.
+pub(crate) const CATALOG_COPY: &str = "catalog";
+
 /// Connects a broker with others. `cluster` implements this.
 pub(crate) trait Peers: fmt::Debug + Send + Sync {
     /// Returns when the broker has all changes that the others have made.
@@ -33,7 +36,9 @@ impl BrokerOptions {
             let path = directory.path().display();
             bail!(
                 InvalidInput,
-                "{path} belongs to a broker of a cluster: open it with `BrokerOptions::cluster`"
+                "{path} belongs to a broker of a cluster: open it with `BrokerOptions::cluster`. \
+                 To restore a backup, or to go on without the other brokers, detach it first with \
+                 `annals cluster detach` or `Cluster::detach`"
             );
         }
         Ok(())
@@ -76,16 +81,12 @@ impl Broker {
     /// The directory that a backup reads.
     pub(crate) fn directory_for_backup(&self) -> Result<Arc<dyn Directory>> {
         self.check()?;
-        let directory = &self.inner.directory;
-        if cluster_directory(&**directory)?.is_some() {
-            bail!(
-                Unsupported,
-                "{} belongs to a broker of a cluster, which must not be restored by itself: close \
-                 all brokers, and copy all directories",
-                directory.path().display()
-            );
-        }
-        Ok(directory.clone())
+        Ok(self.inner.directory.clone())
+    }
+
+    /// The directory with the shards, if the broker belongs to a cluster. It may be open for reading.
+    pub(crate) fn cluster_directory(&self) -> Result<Option<Arc<dyn Directory>>> {
+        cluster_directory(&*self.inner.directory)
     }
 
     /// Lets a broker that only reads find out whether the writer is in a cluster.

@@ -6,11 +6,14 @@ use crate::broker::{Alteration, Backend, Broker, Leaders};
 use crate::cluster::message::{Query, ReadRequest, ReadResponse};
 use crate::cluster::node::Node;
 use crate::cluster::replicas::poisoned;
+use crate::coordinator;
 use crate::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets};
 use crate::partition::{AtEnd, Condition, Partition, Route};
 use crate::receipt::Receipt;
 use crate::record::SealedBatch;
-use crate::replication::{Command, Done, Replication, Waiting, shard_for, shard_of};
+use crate::replication::{
+    CATALOG, Command, Done, Replication, Waiting, data_shards, shard_for, shard_of,
+};
 use crate::settings::TopicOptions;
 use crate::topic::{PartitionSource, Topic, WeakTopic};
 use parking_lot::Mutex;
@@ -120,6 +123,21 @@ impl Backend for Handle {
             name: name.into(),
             topic_id,
         })
+    }
+
+    fn barrier(&self) -> Result<()> {
+        let node = node(&self.node)?;
+        // No topic has the id 0, so this command changes nothing.
+        let in_data_shard = |shard| (shard, Command::ForgetTopic { topic_id: 0 });
+        let barriers = data_shards().map(in_data_shard);
+        let barriers = barriers.chain([(CATALOG, coordinator::Command::Barrier.into())]);
+        let receipts: Vec<_> = barriers
+            .map(|(shard, command)| {
+                receipt_of(|done| node.context.proposals(shard).submit(command, done))
+            })
+            .collect();
+        drop(node);
+        receipts.into_iter().try_for_each(Receipt::wait)
     }
 
     fn leaders(&self) -> Result<Leaders> {

@@ -7,6 +7,8 @@
 // Each module uses only those below it, and a test checks that.
 //
 //     backend       what a broker and its partitions use: the `Backend` and each `Route`
+//     detach        turns the directory of a stopped broker into that of a lone one
+//     stored        reads the replicas in a directory without running them
 //     node          starts and stops the parts below, and dispatches requests
 //     bootstrap     founds or joins a cluster
 //     replicas      opens, verifies and deletes the replicas on this broker
@@ -40,6 +42,7 @@ mod command;
 mod context;
 mod controller;
 mod description;
+mod detach;
 mod events;
 mod message;
 mod metadata;
@@ -56,12 +59,15 @@ mod shards;
 #[cfg(test)]
 mod sim_runtime;
 mod state;
+mod stored;
 #[cfg(test)]
 mod tests;
 mod transport;
 mod types;
 
 pub use description::{BrokerDescription, ClusterDescription, ShardDescription};
+pub use detach::{DetachReport, DetachedPartition, RewoundOffset};
+pub(crate) use stored::CatalogCopy;
 pub use transport::memory::MemoryNetwork;
 pub use transport::tls::Tls;
 pub use transport::{Inbox, Lane, Transport};
@@ -75,9 +81,11 @@ use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::transport::tcp::Tcp;
 use crate::cluster::types::{BrokerInfo, LEVEL};
+use crate::disk::{Directory, RealDirectory};
 use crate::{Error, ErrorKind, Result};
 use std::collections::BTreeSet;
 use std::net::{TcpListener, TcpStream};
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use std::time::{Duration, Instant};
@@ -294,6 +302,63 @@ impl Cluster {
     pub fn move_replica(&self, shard: u32, from: u32, to: u32) -> Result<()> {
         let node = node(&self.node)?;
         self.run(async move { node.controller.move_replica(shard, from, to).await })
+    }
+
+    /// Turns the directory of a stopped broker, or its backup, into that of a lone broker.
+    ///
+    /// This is the way back when most brokers are lost for good, and the way from a cluster to one
+    /// process. The directory keeps its topics, all records that have reached it, and the offsets
+    /// of the groups. Open transactions are aborted. The report says what may be missing.
+    ///
+    /// Afterwards, [`Broker::open`] opens the directory. It can also found a new cluster, which the
+    /// old brokers cannot join. It cannot return to the old one. If this call fails or is
+    /// interrupted, it can be repeated.
+    ///
+    #[doc = example!(network, path)]
+    /// let broker = Broker::options().cluster(Cluster::new(1, "one", network.transport("one"))).open(&path)?;
+    /// broker.create_topic("orders", TopicOptions::new())?.partition(0)?.append([Record::new("42")]).wait()?;
+    /// broker.close()?;
+    ///
+    /// let report = Cluster::detach(&path)?;
+    /// assert!(report.partitions[0].has_replica);
+    /// assert_eq!(Broker::open(&path)?.topic("orders")?.partition(0)?.log_end_offset(), 1);
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// - `Locked`: the broker is running.
+    /// - `InvalidInput`: the directory belongs to no cluster.
+    /// - `Corrupt`: a journal, a topic or a partition is damaged. The message says how to go on.
+    /// - `Unsupported`: a later version of annals has written the directory.
+    /// - `NotFound`, `NoSpace`, `ReadOnly`, `Io`: a file cannot be read or written.
+    pub fn detach(path: impl AsRef<Path>) -> Result<DetachReport> {
+        Self::detach_with(path, std::iter::empty::<&Path>())
+    }
+
+    /// Like [`detach`](Self::detach), and copies the shards that the directory lacks from `others`.
+    ///
+    /// With more than three brokers, no single one has all records. The others are directories or
+    /// backups of stopped brokers of the same cluster. They are only read.
+    ///
+    /// # Errors
+    /// As for [`detach`](Self::detach). `Conflict` if one of the others is from another cluster.
+    pub fn detach_with(
+        path: impl AsRef<Path>,
+        others: impl IntoIterator<Item: AsRef<Path>>,
+    ) -> Result<DetachReport> {
+        let open = |path: &Path| Ok(Arc::new(RealDirectory::open(path)?) as Arc<dyn Directory>);
+        let others = others.into_iter().map(|other| open(other.as_ref()));
+        Self::detach_in(open(path.as_ref())?, &others.collect::<Result<Vec<_>>>()?)
+    }
+
+    /// Like [`detach_with`](Self::detach_with), for example on simulated disks.
+    ///
+    /// # Errors
+    /// As for [`detach_with`](Self::detach_with).
+    pub fn detach_in(
+        directory: Arc<dyn Directory>,
+        others: &[Arc<dyn Directory>],
+    ) -> Result<DetachReport> {
+        detach::detach(directory, others)
     }
 
     /// Runs work on the thread of the cluster. The caller may be on a runtime of its own, which

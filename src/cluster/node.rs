@@ -1,6 +1,6 @@
 //! Starts and stops the cluster part of a broker, and dispatches the requests of other brokers.
 
-use crate::broker::{Broker, CLUSTER_DIRECTORY};
+use crate::broker::{Broker, CATALOG_COPY, CLUSTER_DIRECTORY};
 use crate::cluster::bootstrap::{Bootstrap, stored_catalog};
 use crate::cluster::catch_up::read_records;
 use crate::cluster::codec::Mirrored;
@@ -43,6 +43,15 @@ impl Node {
     ) -> Result<Arc<Self>> {
         let (parent, _) = broker.owned_directory()?;
         let directory = parent.create_directory(CLUSTER_DIRECTORY)?;
+        if directory.names()?.iter().any(|name| name == CATALOG_COPY) {
+            bail!(
+                Conflict,
+                "{} is a backup, and cannot take the place of a broker. Replace a broker with an \
+                 empty directory. If the whole cluster is lost, detach the backup with `annals \
+                 cluster detach` or `Cluster::detach`, and found a new cluster with it",
+                parent.path().display()
+            );
+        }
         parent.sync()?;
         // A killed process may not have synced what it has created or removed.
         directory.sync()?;

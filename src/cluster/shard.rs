@@ -8,7 +8,7 @@ use crate::cluster::command::{Proposal, Sender};
 use crate::cluster::context::Context;
 use crate::cluster::message::{InstallResponse, RaftRequest, SnapshotChunk};
 use crate::cluster::raft::hard_state::{Checkpoint, CheckpointFile, HardStateFile};
-use crate::cluster::raft::log_store::Journal;
+use crate::cluster::raft::log_store::{JOURNAL, Journal};
 use crate::cluster::raft::network::{Addresses, Network};
 use crate::cluster::raft::snapshot::IncomingSnapshot;
 use crate::cluster::raft::state_machine::StateMachine;
@@ -33,7 +33,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-const JOURNAL: &str = "journal";
 /// A learner that lags by at most this many entries can become a voter.
 const LAG_MAX: u64 = 100;
 /// While the disk hangs, the leader repeats its requests. When this many bytes of them wait,

@@ -31,6 +31,8 @@ pub use assign::Assignor;
 pub use description::{GroupDescription, GroupPartition, GroupState, MemberDescription};
 pub(crate) use local::{Accepted, Group, PendingCommit};
 pub(crate) use member::{Assignment, Member, MemberOptions, lost_while_late};
+#[cfg(feature = "cluster")]
+pub(crate) use store::replace_stored_offsets;
 pub(crate) use store::{LogRecords, OFFSETS_TOPIC};
 
 use crate::coordinator::{

@@ -701,6 +701,31 @@ fn append_entries(log: &Partition, entries: Vec<Entry>, appended: &mut Appended)
     Ok(())
 }
 
+/// Replaces the content of the log by `offsets`, durably. No [`OffsetLog`] may have loaded it. After
+/// a crash, the log may have only some of them.
+#[cfg(feature = "cluster")]
+pub(crate) fn replace_stored_offsets(
+    log: &Partition,
+    offsets: &Offsets,
+    now: Timestamp,
+) -> Result<()> {
+    log.delete_here(log.log_end_offset())?;
+    let mut entries = Vec::new();
+    for (name, number) in &offsets.expired.0 {
+        let value = encode_group(GroupRecord::Expired(*number));
+        entries.push((encode_key(&(name.clone(), None)), Some(value)));
+    }
+    for (name, group) in &offsets.groups {
+        for (partition, committed) in &group.partitions {
+            let key = encode_key(&(name.clone(), Some(partition.clone())));
+            entries.push((key, Some(encode_offset(committed, now))));
+        }
+    }
+    let mut appended = log.all_appended();
+    append_entries(log, entries, &mut appended)?;
+    log.wait_durable(&appended, None).map(drop)
+}
+
 // Kafka's forms, in big-endian: `OffsetCommitKey`, `OffsetCommitValue` 4, `GroupMetadataKey`,
 // `GroupMetadataValue` 3.
 const OFFSET_KEY: i16 = 1;

@@ -716,6 +716,17 @@ impl Log {
         producer_state::load(&upkeep)
     }
 
+    /// Counts a truncation at the present end, because the other log may have had later records. A
+    /// reader that resumes beyond this end then notices that they are lost. The log must be synced.
+    pub(crate) fn note_lost_end(&self) -> Result<()> {
+        let end = self.bounds.end();
+        self.lock_upkeep_for_write()?.commit_state(|state| {
+            state.truncations += 1;
+            state.last_cut = end;
+            state.last_cut_is_loss = false;
+        })
+    }
+
     /// Sets the log's clock forward, so that copied records keep their age.
     pub(crate) fn advance_time(&self, time: u32) {
         let now = self.now();

@@ -135,6 +135,11 @@ fn a_cluster_of_processes_survives_the_end_of_its_leader() {
     let groups = on(&stopped, "group list").output().unwrap();
     refused("of-cluster", groups.into());
     Run::from(on(&stopped, "verify").output().unwrap()).ok();
+    let detached = Run::from(on(&stopped, "cluster detach").output().unwrap()).ok();
+    assert!(detached.contains("what may be missing"), "{detached}");
+    Run::from(on(&stopped, "topic create orders").output().unwrap()).ok();
+    let again = on(&stopped, "cluster detach").output().unwrap();
+    refused("not-detached", again.into());
     refused(
         "no-broker",
         tool("cluster")

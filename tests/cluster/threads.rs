@@ -16,13 +16,13 @@ use std::time::{Duration, Instant};
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A broker with what is needed to open it again.
-struct Server {
-    number: u32,
-    disk: SimDisk,
-    cluster: Cluster,
-    broker: Broker,
+pub(crate) struct Server {
+    pub(crate) number: u32,
+    pub(crate) disk: SimDisk,
+    pub(crate) cluster: Cluster,
+    pub(crate) broker: Broker,
     /// The others hear nothing of this broker.
-    is_silent: Arc<AtomicBool>,
+    pub(crate) is_silent: Arc<AtomicBool>,
 }
 
 #[derive(Debug)]
@@ -44,11 +44,11 @@ impl<T: Transport> Transport for Wire<T> {
     }
 }
 
-fn open(network: &MemoryNetwork, number: u32, disk: SimDisk) -> Server {
+pub(crate) fn open(network: &MemoryNetwork, number: u32, disk: SimDisk) -> Server {
     open_at(network, number, &number.to_string(), &["1", "2", "3"], disk)
 }
 
-fn open_at(
+pub(crate) fn open_at(
     network: &MemoryNetwork,
     number: u32,
     address: &str,
@@ -81,7 +81,7 @@ fn open_at(
 }
 
 /// Opens three brokers at the same time.
-fn open_all(network: &MemoryNetwork, disks: [SimDisk; 3]) -> Vec<Server> {
+pub(crate) fn open_all(network: &MemoryNetwork, disks: [SimDisk; 3]) -> Vec<Server> {
     thread::scope(|scope| {
         let threads: Vec<_> = (1..)
             .zip(disks)
@@ -94,14 +94,14 @@ fn open_all(network: &MemoryNetwork, disks: [SimDisk; 3]) -> Vec<Server> {
     })
 }
 
-fn three() -> (MemoryNetwork, Vec<Server>) {
+pub(crate) fn three() -> (MemoryNetwork, Vec<Server>) {
     let network = MemoryNetwork::new();
     let servers = open_all(&network, [1, 2, 3].map(SimDisk::new));
     (network, servers)
 }
 
 /// Calls `look` until it returns something.
-fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
         if let Some(found) = look() {
@@ -112,7 +112,7 @@ fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-fn values(broker: &Broker, topic: &str) -> Vec<String> {
+pub(crate) fn values(broker: &Broker, topic: &str) -> Vec<String> {
     let Ok(topic) = broker.topic(topic) else {
         return Vec::new();
     };

@@ -10,8 +10,8 @@ const MODULES: &[&str] = &[
     "kafka",
     "client",
     "protocol",
-    "cluster",
     "backup",
+    "cluster",
     "streams",
     "transaction",
     "consumer",
@@ -44,6 +44,8 @@ const MODULES: &[&str] = &[
 const CLUSTER_MODULES: &[&str] = &[
     "mod",
     "backend",
+    "detach",
+    "stored",
     "node",
     "bootstrap",
     "replicas",

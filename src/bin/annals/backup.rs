@@ -18,7 +18,7 @@ use std::path::PathBuf;
 Other processes can keep writing. The backup has all that was stored when it began. Its topics,
 groups and stream processes fit together. A second backup to the same directory copies only what is
 new, and deletes what the data directory no longer has. To restore a backup, use it, or a copy of
-it, as the data directory.")]
+it, as the data directory. The backup of a broker of a cluster needs `annals cluster detach` first.")]
 pub struct Options {
     /// Where the backup goes: a new or empty directory, or an earlier backup.
     #[arg(value_name = "TO")]
@@ -46,6 +46,11 @@ pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome
         topic_count: report.topic_count as u64,
         total_bytes: report.total_bytes,
         copied_bytes: report.copied_bytes,
+        missing_partitions: report
+            .missing_partitions
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
     };
     Ok(options.listing.print(out, &summary)?)
 }
@@ -55,6 +60,8 @@ struct Summary {
     topic_count: u64,
     total_bytes: u64,
     copied_bytes: u64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    missing_partitions: Vec<String>,
 }
 
 impl fmt::Display for Summary {
@@ -65,6 +72,11 @@ impl fmt::Display for Summary {
             count_of(self.topic_count, "topic"),
             show_bytes(self.total_bytes),
             show_bytes(self.copied_bytes)
-        )
+        )?;
+        if !self.missing_partitions.is_empty() {
+            let missing = self.missing_partitions.join(", ");
+            writeln!(out, "only other brokers have {missing}: back them up too")?;
+        }
+        Ok(())
     }
 }

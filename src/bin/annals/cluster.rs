@@ -2,7 +2,11 @@
 //! standalone broker.
 
 use super::DataDirectory;
-use super::failure::{BROKERS, CERTIFICATES, Failure, NO_BROKER, Outcome, WRONG_CLUSTER, warn};
+use super::detached::Detached;
+use super::failure::{
+    BROKERS, CERTIFICATES, Failure, NO_BROKER, NO_DATA, NOT_DETACHED, Outcome, WRONG_CLUSTER,
+    missing, warn,
+};
 use super::output::{Listing, Output, cell};
 use annals::cluster::{Cluster, ClusterDescription, Remote, Tls};
 use annals::{Broker, BrokerOptions, Error, ErrorKind};
@@ -45,6 +49,22 @@ which loses nothing. Start it again with `annals serve --cluster`.")]
         cluster_name: Option<String>,
         #[command(flatten)]
         certificates: Certificates,
+    },
+    /// Turn the directory of a stopped broker, or a backup, into that of a broker that works alone.
+    #[command(after_help = "Examples:
+  annals --dir data cluster detach
+  annals --dir data cluster detach --with /mnt/broker-4/data
+
+Use this when most brokers are lost for good, to restore a backup, or to go back to one process.
+The directory keeps its records and the offsets of the groups, and the command says what may be
+missing. The directory cannot return to its cluster, but it can found a new one.")]
+    Detach {
+        /// Take the partitions that the directory lacks from this stopped broker or backup of the
+        /// same cluster. Can be repeated.
+        #[arg(long, value_name = "DIR")]
+        with: Vec<PathBuf>,
+        #[command(flatten)]
+        listing: Listing,
     },
     /// Move a replica of a shard from one broker to another.
     #[command(after_help = "Example:
@@ -234,6 +254,16 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
             loop {
                 thread::park();
             }
+        }
+        Command::Detach { with, listing } => {
+            let report =
+                Cluster::detach_with(data.path()?, with).map_err(|error| match error.kind() {
+                    ErrorKind::InvalidInput | ErrorKind::Conflict => {
+                        Failure::new(NOT_DETACHED, error)
+                    }
+                    _ => missing(NO_DATA)(error),
+                })?;
+            listing.print(out, &Detached::from(report))?;
         }
         Command::Move {
             address,

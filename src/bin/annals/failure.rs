@@ -149,7 +149,12 @@ pub const NOT_OUR_FILE: Advice = Advice(
 pub const BACKUP_PLACE: Advice = Advice(1, "name a new directory, or that of an earlier backup");
 pub const BACKUP_IN_USE: Advice = Advice(1, "wait for that process, or name another directory");
 pub const AGAIN: Advice = Advice(1, "run it again");
-pub const BACKUP_OF_CLUSTER: Advice = Advice(1, "see \"Backups\" in docs/cluster.md");
+pub const BACKUP_OF_CLUSTER: Advice = Advice(1, "build the tool with the feature `cluster`");
+#[cfg(feature = "cluster")]
+pub const NOT_DETACHED: Advice = Advice(
+    1,
+    "name directories or backups of brokers of one cluster; a detached directory is ready for use",
+);
 pub const UNFINISHED_BACKUP: Advice = Advice(3, "run `annals backup` to this directory again");
 pub const BAD_PLACE: Advice = Advice(
     1,

@@ -8,6 +8,8 @@ mod bootstrap;
 #[cfg(feature = "cluster")]
 mod cluster;
 mod consume;
+#[cfg(feature = "cluster")]
+mod detached;
 mod failure;
 mod files;
 mod group;

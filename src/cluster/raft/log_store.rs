@@ -25,6 +25,8 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
+/// The name of the directory of a journal.
+pub(crate) const JOURNAL: &str = "journal";
 /// The most bytes of recent entries that are kept in memory.
 const RECENT_BYTES_MAX: usize = 16 << 20;
 /// The most bytes that are read at a time for a follower or a replay.
@@ -243,7 +245,7 @@ impl Journal {
     }
 }
 
-fn decode_entry(bytes: &[u8]) -> Result<Entry> {
+pub(crate) fn decode_entry(bytes: &[u8]) -> Result<Entry> {
     Entry::from_encoded(Wire::from_bytes(bytes)?)
 }
 

@@ -258,23 +258,11 @@ impl StateMachine {
                     done = result.inspect_err(|error| self.fail(error))?;
                 }
                 EntryPayload::Membership(members) => {
-                    let old = std::mem::replace(
-                        &mut state.members,
-                        StoredMembers::new(Some(entry.log_id), members.clone()),
-                    );
+                    state.change_members(self.shard, entry.log_id, members);
                     if self.shard == CATALOG {
-                        let old = old.membership().nodes().map(|(node, _)| *node);
-                        state
-                            .catalog
-                            .removed
-                            .extend(old.filter(|node| members.get_node(node).is_none()));
-                        if state.catalog.founder == 0 {
-                            state.catalog.founder = members.voter_ids().next().unwrap_or(0);
-                        }
-                        state.catalog.raise_level(members);
                         ensure_level(state.catalog.level, self.level)
                             .inspect_err(|error| self.fail(error))?;
-                        state.forget_removed_nodes();
+
                         self.metadata.publish_placement(state);
                     }
                 }
@@ -309,25 +297,7 @@ impl StateMachine {
         index: u64,
     ) -> Result<Option<Session>> {
         let (sender, commands) = proposal.read()?;
-        if self.shard == CATALOG
-            && inner
-                .state
-                .members
-                .membership()
-                .get_node(&sender.node)
-                .is_none()
-        {
-            return Ok(None);
-        }
-        if self.shard != CATALOG {
-            inner.state.shard.catalog_len = inner.state.shard.catalog_len.max(sender.catalog_len);
-        }
-        let last = inner
-            .state
-            .sessions
-            .get(&sender.node)
-            .map_or((0, 0), |session| (session.number, session.sequence));
-        if (sender.session, sender.sequence) <= last {
+        if !inner.state.admit(self.shard, &sender) {
             return Ok(None);
         }
         if commands
@@ -341,15 +311,9 @@ impl StateMachine {
         let is_own = sender.node == self.proposals.node();
         let mut outcomes = Vec::with_capacity(commands.len());
         for command in &commands {
-            let old_end = inner.state.shard.end_before(command);
-            let outcome = inner.state.apply(command);
-            match &outcome {
-                // The batch is a duplicate, and the log has it already.
-                Ok(offsets) if old_end.is_some_and(|end| offsets.start < end) => {}
-                Ok(offsets) => {
-                    self.apply_to_broker(inner, broker, command, offsets.start, index)?
-                }
-                Err(_) => {}
+            let (outcome, is_new) = inner.state.apply_once(command);
+            if let (Ok(offsets), true) = (&outcome, is_new) {
+                self.apply_to_broker(inner, broker, command, offsets.start, index)?;
             }
             outcomes.push(outcome);
         }
@@ -546,22 +510,9 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Creates, alters and deletes local topics until they match a snapshot of the catalog.
+    /// Finishes the installation of a snapshot of the catalog.
     fn install_topics(&self, state: &State) -> Result<()> {
-        let broker = self.broker.upgrade()?;
-        for name in broker.topics()? {
-            let id = broker.topic(&name)?.id();
-            if !state.catalog.topics.contains_key(&id) {
-                self.metadata.remove(id);
-                broker.apply_deletion(&name, id)?;
-            }
-        }
-        for (id, row) in &state.catalog.topics {
-            let (_, options) = parse_settings(&row.settings)?;
-            self.metadata.note_creation(*id);
-            broker.apply_creation(&row.name, *id, options)?;
-            broker.apply_alteration(&row.name, options)?;
-        }
+        match_topics(&self.broker.upgrade()?, state, &self.metadata)?;
         self.checkpoint
             .update(|checkpoint| checkpoint.is_installing = false)
     }
@@ -676,6 +627,24 @@ impl StateMachine {
         }
         Ok(())
     }
+}
+
+/// Creates, alters and deletes local topics until they match a snapshot of the catalog.
+pub(crate) fn match_topics(broker: &Broker, state: &State, metadata: &Metadata) -> Result<()> {
+    for name in broker.topics()? {
+        let id = broker.topic(&name)?.id();
+        if !state.catalog.topics.contains_key(&id) {
+            metadata.remove(id);
+            broker.apply_deletion(&name, id)?;
+        }
+    }
+    for (id, row) in &state.catalog.topics {
+        let (_, options) = parse_settings(&row.settings)?;
+        metadata.note_creation(*id);
+        broker.apply_creation(&row.name, *id, options)?;
+        broker.apply_alteration(&row.name, options)?;
+    }
+    Ok(())
 }
 
 fn other_end(log: &ReplicaLog, expected: u64) -> Error {

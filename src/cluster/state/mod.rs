@@ -9,12 +9,13 @@ pub(super) mod shard;
 
 use serde::{Deserialize, Serialize};
 
+use crate::Result;
 use crate::cluster::codec::{Mirror, Wire, mirror};
-use crate::cluster::command::Outcome;
+use crate::cluster::command::{Outcome, Sender};
 use crate::cluster::state::catalog::CatalogState;
 use crate::cluster::state::shard::ShardState;
-use crate::cluster::types::{Entry, LeaderId, LogId, StoredMembers, Types};
-use crate::replication::Command;
+use crate::cluster::types::{Entry, LeaderId, LogId, Members, StoredMembers, Types};
+use crate::replication::{CATALOG, Command};
 use openraft::EntryPayload;
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
 use std::collections::BTreeMap;
@@ -95,12 +96,78 @@ impl State {
         self.applied = Some(entry.log_id);
     }
 
-    /// Forgets the sessions and group members of nodes that have left the cluster.
-    pub(crate) fn forget_removed_nodes(&mut self) {
-        let members = self.members.membership();
+    /// Applies the entry `log_id`, which changes the members of a shard.
+    pub(crate) fn change_members(&mut self, shard: u32, log_id: LogId, members: &Members) {
+        let new = StoredMembers::new(Some(log_id), members.clone());
+        let old = std::mem::replace(&mut self.members, new);
+        if shard != CATALOG {
+            return;
+        }
+        let old = old.membership().nodes().map(|(node, _)| *node);
+        let removed = old.filter(|node| members.get_node(node).is_none());
+        self.catalog.removed.extend(removed);
+        if self.catalog.founder == 0 {
+            self.catalog.founder = members.voter_ids().next().unwrap_or(0);
+        }
+        self.catalog.raise_level(members);
+        // Forget the sessions and group members of nodes that have left the cluster.
+
         self.sessions
             .retain(|node, _| members.get_node(node).is_some());
         self.catalog.forget_removed_nodes(members);
+    }
+
+    /// Notes the sender of a proposal. Returns `false` if its commands must not be applied, because
+    /// they are duplicates or come from a removed broker.
+    pub(crate) fn admit(&mut self, shard: u32, sender: &Sender) -> bool {
+        if shard != CATALOG {
+            self.shard.catalog_len = self.shard.catalog_len.max(sender.catalog_len);
+        } else if self.members.membership().get_node(&sender.node).is_none() {
+            return false;
+        }
+        let last = self.sessions.get(&sender.node);
+        let last = last.map_or((0, 0), |session| (session.number, session.sequence));
+        (sender.session, sender.sequence) > last
+    }
+
+    /// Applies an entry of a replica that is not running. `effect` gets each command that changes
+    /// the state, with the first offset and the leader epoch of an append.
+    pub(crate) fn replay(
+        &mut self,
+        shard: u32,
+        entry: &Entry,
+        effect: &mut dyn FnMut(&Command, u64, u32) -> Result<()>,
+    ) -> Result<()> {
+        self.note_leader(entry);
+        match &entry.payload {
+            EntryPayload::Blank => {}
+            EntryPayload::Membership(members) => self.change_members(shard, entry.log_id, members),
+            EntryPayload::Normal(proposal) => {
+                let (sender, commands) = proposal.read()?;
+                if self.admit(shard, &sender) {
+                    for command in &commands {
+                        if let (Ok(offsets), true) = self.apply_once(command) {
+                            effect(command, offsets.start, self.epoch)?;
+                        }
+                    }
+                    let session = self.sessions.entry(sender.node).or_default();
+                    session.number = sender.session;
+                    session.sequence = sender.sequence;
+                }
+            }
+        }
+        // No member waits for these.
+        self.catalog.coordinator.lock().take_events();
+        self.note_applied(entry);
+        Ok(())
+    }
+
+    /// Like [`State::apply`]. The flag is `false` for a batch that its partition has already.
+    pub(crate) fn apply_once(&mut self, command: &Command) -> (Outcome, bool) {
+        let old_end = self.shard.end_before(command);
+        let outcome = self.apply(command);
+        let is_duplicate = matches!((&outcome, old_end), (Ok(new), Some(end)) if new.start < end);
+        (outcome, !is_duplicate)
     }
 
     /// Applies a command.

@@ -1,0 +1,481 @@
+//! Turns the directory of a broker of a cluster, or a backup of one, into that of a lone broker.
+//!
+//! 1. The journals are replayed into the topics and partitions.
+//! 2. Shards that the directory lacks are copied from other directories, if there are any.
+//! 3. The transactions that are open in a partition get their markers.
+//! 4. The committed offsets move from the catalog to their topic.
+//! 5. The directory `~cluster` is removed, by a rename.
+//!
+//! Steps 1 to 4 can be repeated, and the directory cannot be opened alone before step 5. So after a
+//! crash, the user only has to detach it again.
+
+use crate::broker::{Broker, BrokerOptions, CLUSTER_DIRECTORY, Peers, TRANSACTIONS_TOPIC};
+use crate::cluster::catch_up::read_records;
+use crate::cluster::metadata::Metadata;
+use crate::cluster::raft::state_machine::match_topics;
+use crate::cluster::replica_log::ReplicaLog;
+use crate::cluster::state::catalog::parse_settings;
+use crate::cluster::stored::{CatalogCopy, InShard, StoredReplica};
+use crate::coordinator::{Offsets, Status, TransactionState, Transactions};
+use crate::disk::Directory;
+use crate::error::unless;
+use crate::group::replace_stored_offsets;
+use crate::log::{OffsetQuery, ProducerDescription};
+use crate::partition::{Condition, Partition};
+use crate::receipt::Durability;
+use crate::record::{
+    BatchRef, FRAME_LEN, Marker, Outcome, SealedBatch, Timestamp, TopicPartition, place,
+};
+use crate::replication::{CATALOG, Command, shard_of};
+use crate::schedule::Maintenance;
+use crate::topic::{Topic, UNNAMED};
+use crate::{Error, ErrorKind, Result};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// What [`Cluster::detach`](super::Cluster::detach) has found, and what may be missing.
+///
+/// Each partition may lack its last records, and each group its last commits, because the other
+/// brokers could acknowledge them without this one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DetachReport {
+    /// All partitions, in sorted order.
+    pub partitions: Vec<DetachedPartition>,
+    /// The number of groups whose offsets were kept. `None`: the directory had no catalog, so all
+    /// commits since the cluster was founded are lost.
+    pub group_count: Option<usize>,
+    /// The committed offsets that were beyond the end of their partitions, and now are at the end.
+    /// The records in between are lost for certain.
+    pub rewound_offsets: Vec<RewoundOffset>,
+    /// Whether the journals had records of topics whose creation has not reached this broker. These
+    /// topics are missing.
+    pub lacks_topics: bool,
+    /// Whether all partitions and offsets fit together, as in a backup that a running broker has
+    /// made of itself. Otherwise the last transactions may be there only in part, and stream
+    /// processes may repeat or lack their last results.
+    pub is_consistent: bool,
+}
+
+/// A partition in a [`DetachReport`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DetachedPartition {
+    /// The topic and the number.
+    pub partition: TopicPartition,
+    /// Whether a directory had a replica. If not, the partition lacks all or most of its records.
+    pub has_replica: bool,
+    /// The offset that the next record gets.
+    pub log_end_offset: u64,
+    /// The timestamp of the last record, if there is one and it can be read.
+    pub last_timestamp: Option<Timestamp>,
+    /// The number of transactions that were open here, and had to be aborted.
+    pub aborted_count: usize,
+}
+
+/// A committed offset that was moved back to the end of its partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RewoundOffset {
+    /// The name of the group.
+    pub group: String,
+    /// The partition that has lost records.
+    pub partition: TopicPartition,
+    /// The offset that the group had committed.
+    pub from: u64,
+    /// The offset at which the group continues.
+    pub to: u64,
+}
+
+/// Opens a directory with the rules of a cluster, under which its logs delete nothing by
+/// themselves, but without a node.
+#[derive(Debug)]
+struct Offline;
+
+impl Peers for Offline {
+    fn join(&self, _: &Broker) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// Detaches `directory`, and takes the shards that it lacks from `others`.
+pub(super) fn detach(
+    directory: Arc<dyn Directory>,
+    others: &[Arc<dyn Directory>],
+) -> Result<DetachReport> {
+    let own = cluster_directory(&*directory)?;
+    let mut options = BrokerOptions::new().maintenance(Maintenance::Manual);
+    options.peers = Some(Arc::new(Offline));
+    let broker = options.open_in(directory.clone())?;
+    let report = recover(&broker, own, others)?;
+    // The next open removes a directory with this prefix, if a crash leaves it.
+    let removed = format!("{UNNAMED}cluster");
+    directory.rename(CLUSTER_DIRECTORY, &removed)?;
+    directory.sync()?;
+    if let Err(error) = directory.remove_directory(&removed) {
+        tracing::warn!(%error, "the journals of the cluster are removed at the next start");
+    }
+    broker.close()?;
+    Ok(report)
+}
+
+fn cluster_directory(directory: &dyn Directory) -> Result<Arc<dyn Directory>> {
+    let found = unless(
+        ErrorKind::NotFound,
+        directory.open_directory(CLUSTER_DIRECTORY),
+    )?;
+    match found {
+        // It is empty if the first start has failed.
+        Some(found) if !found.names()?.is_empty() => Ok(found),
+        _ => bail!(
+            InvalidInput,
+            "{} belongs to no cluster",
+            directory.path().display()
+        ),
+    }
+}
+
+/// Takes the steps 1 to 4. All changes are durable when this returns.
+fn recover(
+    broker: &Broker,
+    own: Arc<dyn Directory>,
+    others: &[Arc<dyn Directory>],
+) -> Result<DetachReport> {
+    let catalog = replay_catalog(broker, &own).map_err(|error| with_advice(error, &*own))?;
+    let mut logs = Logs::open(broker, &catalog)?;
+    for shard in &catalog.shards {
+        let replayed = logs.replay(&*own, *shard);
+        replayed.map_err(|error| with_advice(error, &*own))?;
+    }
+    let mut shards = catalog.shards.clone();
+    for other in others {
+        logs.take_missing_shards(other, &catalog, &mut shards)?;
+    }
+
+    let transactions = catalog.transactions();
+    let processes = broker.topology();
+    let mut partitions = Vec::new();
+    for topic in logs.topics.values() {
+        let is_input = |inputs: &[String]| inputs.iter().any(|input| input == topic.name());
+        let readers = processes.names(broker, |process| is_input(&process.inputs))?;
+        for number in 0..topic.partition_count() {
+            let log = topic.log(number)?;
+            let partition = Partition::local(log.clone());
+            if topic.name() == TRANSACTIONS_TOPIC {
+                // These states are from before the cluster was founded. No transaction is left
+                // open, so producers can begin with new ids.
+                partition.delete_here(partition.log_end_offset())?;
+            }
+            let aborted_count = end_transactions(broker, &partition, &transactions)?;
+            log.sync()?;
+            if !readers.is_empty() {
+                // A process may have handled later records. It must notice that they are lost, also
+                // when other records have got their offsets.
+                log.note_lost_end()?;
+            }
+            let last = log.offsets(OffsetQuery::Last, Durability::Written);
+            let last = unless(ErrorKind::Corrupt, last)?.and_then(|offsets| offsets.found);
+            partitions.push(DetachedPartition {
+                partition: log.id.clone(),
+                has_replica: shards.contains(&shard_of(topic.id(), number)),
+                log_end_offset: log.bounds.end(),
+                last_timestamp: last.map(|(_, millis)| Timestamp::from_millis(millis)),
+                aborted_count,
+            });
+        }
+    }
+    partitions.sort_by(|one, other| one.partition.cmp(&other.partition));
+
+    let mut offsets = committed_offsets(&catalog, &transactions);
+    let rewound_offsets = logs.fit_offsets(&mut offsets)?;
+    // Without a catalog, the offsets from before the cluster was founded are better than none.
+    if catalog.state.is_some()
+        && let Some(log) = broker.offsets_partition(!offsets.groups.is_empty())?
+    {
+        replace_stored_offsets(&log, &offsets, broker.clock().timestamp())?;
+    }
+    Ok(DetachReport {
+        partitions,
+        group_count: catalog.state.is_some().then_some(offsets.groups.len()),
+        rewound_offsets,
+        lacks_topics: logs.lacks_topics,
+        is_consistent: catalog.is_consistent,
+    })
+}
+
+/// Adds to the error of a shard how the user can go on without its journal.
+fn with_advice(error: Error, cluster: &dyn Directory) -> Error {
+    use ErrorKind::{Conflict, Corrupt, Diverged};
+    let (Some(InShard(shard)), Conflict | Corrupt | Diverged) = (error.attachment(), error.kind())
+    else {
+        return error;
+    };
+    let path = cluster.path().join(shard.to_string());
+    let loss = match *shard {
+        CATALOG => "the commits of all groups",
+        _ => "the last records of this shard",
+    };
+    let message = format!(
+        "shard {shard} cannot be replayed. To go on without {loss}, remove {} and detach again. \
+         The cause: {error}",
+        path.display()
+    );
+    error.restate(Corrupt, message)
+}
+
+/// Reads the catalog, and makes the changes of topics that only its journal has.
+fn replay_catalog(broker: &Broker, cluster: &Arc<dyn Directory>) -> Result<CatalogCopy> {
+    let install = || match StoredReplica::open(&**cluster, CATALOG)? {
+        // A crash has interrupted the installation of a snapshot.
+        Some(replica) if replica.checkpoint.is_installing => {
+            match_topics(broker, &replica.checkpoint_state()?, &Metadata::default())
+        }
+        _ => Ok(()),
+    };
+    install().map_err(|error| error.attach(InShard(CATALOG)))?;
+    CatalogCopy::read_with(cluster, &mut |command, _, _| match command {
+        Command::CreateTopic { name, settings } => {
+            let (id, options) = parse_settings(settings)?;
+            // After an interrupted attempt, a later topic with this name may be there already. The
+            // replay then finds the deletion of this one.
+            unless(
+                ErrorKind::Diverged,
+                broker.apply_creation(name, id, options),
+            )
+            .map(drop)
+        }
+        Command::AlterTopic { name, settings, .. } => {
+            let (id, options) = parse_settings(settings)?;
+            match unless(ErrorKind::NotFound, broker.topic(name))? {
+                Some(topic) if topic.id() == id => broker.apply_alteration(name, options),
+                _ => Ok(()),
+            }
+        }
+        Command::DeleteTopic { name, topic_id } => broker.apply_deletion(name, *topic_id),
+        _ => Ok(()),
+    })
+}
+
+/// The partitions of the directory that is being detached.
+struct Logs<'a> {
+    broker: &'a Broker,
+    /// By id.
+    topics: BTreeMap<u128, Topic>,
+    /// The count of entries of the catalog that the directory has.
+    catalog_len: u64,
+    /// See [`DetachReport::lacks_topics`].
+    lacks_topics: bool,
+}
+
+impl<'a> Logs<'a> {
+    fn open(broker: &'a Broker, catalog: &CatalogCopy) -> Result<Self> {
+        let mut topics = BTreeMap::new();
+        for name in broker.topics()? {
+            let topic = broker.topic(&name)?;
+            topics.insert(topic.id(), topic);
+        }
+        Ok(Self {
+            broker,
+            topics,
+            catalog_len: catalog.state.as_ref().map_or(0, |it| it.digest().count),
+            lacks_topics: false,
+        })
+    }
+
+    /// The log of a partition. `None`: the topic was deleted, or its creation has not arrived.
+    fn find(&self, topic_id: u128, partition: u32) -> Result<Option<ReplicaLog>> {
+        let Some(topic) = self.topics.get(&topic_id) else {
+            return Ok(None);
+        };
+        if partition >= topic.partition_count() {
+            // The shard has records for a partition that was added after the end of this catalog.
+            let options = topic.options().partitions(partition.saturating_add(1));
+            options.check()?;
+            self.broker.apply_alteration(topic.name(), options)?;
+        }
+        topic.log(partition).map(|log| Some(ReplicaLog(log)))
+    }
+
+    /// Stores the records that the journal of a shard has. A backup has no journals.
+    fn replay(&mut self, cluster: &dyn Directory, shard: u32) -> Result<()> {
+        let mut has_skipped = false;
+        let mut effect = |command: &Command, offset, epoch| match command {
+            Command::Append {
+                topic_id,
+                partition,
+                batch,
+                ..
+            } => {
+                let Some(log) = self.find(*topic_id, *partition)? else {
+                    has_skipped = true;
+                    return Ok(());
+                };
+                let mut framed = [&[0; FRAME_LEN], &batch[..]].concat();
+                place(&mut framed, offset, epoch);
+                log.append(&mut framed, None)
+            }
+            Command::DeleteRecords {
+                topic_id,
+                partition,
+                before,
+            } => match self.find(*topic_id, *partition)? {
+                Some(log) if *before > log.log_start_offset() => {
+                    log.delete_records(*before).map(drop)
+                }
+                _ => Ok(()),
+            },
+            _ => Ok(()),
+        };
+        let replayed = StoredReplica::open(cluster, shard)
+            .and_then(|replica| replica.map(|it| it.replay(&mut effect)).transpose());
+        if let Some(state) = replayed.map_err(|error| error.attach(InShard(shard)))? {
+            self.lacks_topics |= has_skipped && state.shard.catalog_len > self.catalog_len;
+        }
+        Ok(())
+    }
+
+    /// Copies the shards that `other` has and `shards` lacks, and adds them to `shards`.
+    fn take_missing_shards(
+        &mut self,
+        other: &Arc<dyn Directory>,
+        own: &CatalogCopy,
+        shards: &mut BTreeSet<u32>,
+    ) -> Result<()> {
+        let cluster = cluster_directory(&**other)?;
+        // Its broker must not run.
+        let _lock = other.lock()?;
+        let catalog = CatalogCopy::read(&cluster).map_err(|it| with_advice(it, &*cluster))?;
+        if catalog.cluster != own.cluster {
+            let path = other.path().display();
+            bail!(Conflict, "{path} belongs to another cluster");
+        }
+        let options = BrokerOptions::new().maintenance(Maintenance::Manual);
+        let source = options.open_read_only_in(other.clone())?;
+        for shard in &catalog.shards - shards {
+            for topic in self.topics.values() {
+                let found = unless(ErrorKind::NotFound, source.topic(topic.name()))?;
+                let Some(found) = found.filter(|found| found.id() == topic.id()) else {
+                    continue;
+                };
+                for number in 0..found.partition_count() {
+                    if shard_of(topic.id(), number) == shard {
+                        self.find(topic.id(), number)?;
+                        copy_log(&ReplicaLog(found.log(number)?), topic, number)?;
+                    }
+                }
+            }
+            let replayed = self.replay(&*cluster, shard);
+            replayed.map_err(|error| with_advice(error, &*cluster))?;
+            shards.insert(shard);
+        }
+        Ok(())
+    }
+
+    /// Removes the offsets of topics that are gone, and moves those beyond an end back to it.
+    fn fit_offsets(&self, offsets: &mut Offsets) -> Result<Vec<RewoundOffset>> {
+        let mut rewound = Vec::new();
+        for (name, group) in &mut offsets.groups {
+            group.partitions.retain(|partition, committed| {
+                let topic = self.topics.get(&committed.topic_id);
+                topic.is_some_and(|topic| partition.partition < topic.partition_count())
+            });
+            for (partition, committed) in &mut group.partitions {
+                let log = self.topics[&committed.topic_id].partition(partition.partition)?;
+                let (offset, end) = (committed.offset.offset, log.log_end_offset());
+                if offset > end {
+                    rewound.push(RewoundOffset {
+                        group: name.to_string(),
+                        partition: partition.clone(),
+                        from: offset,
+                        to: end,
+                    });
+                    committed.offset.offset = end;
+                }
+                // A lone broker has no leader epochs, and a new cluster counts them anew.
+                committed.leader_epoch = None;
+                // The offset is valid after all truncations that this log has counted.
+                committed.revision.truncations = log.read(end).revision_at(end).truncations;
+            }
+        }
+        offsets
+            .groups
+            .retain(|_, group| !group.partitions.is_empty());
+        Ok(rewound)
+    }
+}
+
+/// Replaces a partition of `topic` by a copy of `source`.
+fn copy_log(source: &ReplicaLog, topic: &Topic, number: u32) -> Result<()> {
+    let start = source.log_start_offset();
+    let mut copied = read_records(source, start)?;
+    // The log may start within its first batch.
+    let first = copied.batches.first();
+    let first = first.and_then(|(_, batch)| BatchRef::verify(batch));
+    topic.renew_log(number, first.map_or(start, |batch| batch.base_offset()))?;
+    let log = ReplicaLog(topic.log(number)?);
+    log.0.advance_time(copied.time);
+    while !copied.batches.is_empty() {
+        for (time, batch) in &copied.batches {
+            log.append(&mut [&[0; FRAME_LEN], &batch[..]].concat(), Some(*time))?;
+        }
+        copied = read_records(source, log.log_end_offset())?;
+    }
+    if log.log_start_offset() < start {
+        log.delete_records(start)?;
+    }
+    Ok(())
+}
+
+fn is_being_committed(transaction: &TransactionState) -> bool {
+    transaction.status == Status::Ending(Outcome::Committed)
+}
+
+/// Appends a marker for each transaction that is open in a partition. Returns how many were
+/// aborted.
+///
+/// A batch does not say to which transaction of its producer it belongs, and the catalog may be
+/// ahead of the partition or behind it. So only a transaction that is just being committed counts
+/// as committed.
+fn end_transactions(broker: &Broker, log: &Partition, all: &Transactions) -> Result<usize> {
+    let mut aborted_count = 0;
+    let is_open = |producer: &ProducerDescription| producer.transaction_start.is_some();
+    for producer in log.producers()?.into_iter().filter(is_open) {
+        let is_committed = all.unfinished().any(|(_, transaction)| {
+            is_being_committed(transaction)
+                && transaction.producer.id == producer.id
+                && transaction.partitions.contains(log.id())
+                && producer.last_transaction < Some(transaction.number)
+        });
+        aborted_count += usize::from(!is_committed);
+        let marker = Marker {
+            producer_id: producer.id,
+            producer_epoch: producer.epoch,
+            transaction: producer.last_transaction.map_or(0, |last| last + 1),
+            outcome: if is_committed {
+                Outcome::Committed
+            } else {
+                Outcome::Aborted
+            },
+        };
+        let batch = SealedBatch::marker(marker, broker.clock().timestamp());
+        log.append_sealed(batch, Durability::Written, Condition::None)
+            .wait()?;
+    }
+    Ok(aborted_count)
+}
+
+/// The offsets in the catalog, with those of the transactions that are being committed.
+fn committed_offsets(catalog: &CatalogCopy, transactions: &Transactions) -> Offsets {
+    let Some(state) = &catalog.state else {
+        return Offsets::default();
+    };
+    let mut offsets = state.catalog.coordinator.lock().offsets().clone();
+    let unfinished = transactions.unfinished().map(|(_, it)| it);
+    for transaction in unfinished.filter(|it| is_being_committed(it)) {
+        for (name, committed) in &transaction.offsets {
+            let group = offsets.groups.entry(name.clone()).or_default();
+            group.partitions.extend(committed.clone());
+        }
+    }
+    offsets
+}

@@ -1,0 +1,189 @@
+//! Reads the replicas in a directory without running them, for backups and for detaching.
+//!
+//! The state of a replica is its checkpoint and all later entries of its journal. Only the other
+//! brokers could tell which of the last entries are committed. All of them are applied, because any
+//! may have been acknowledged, and no caller was told that one has failed for certain.
+
+use crate::broker::CATALOG_COPY;
+use crate::cluster::codec::Wire;
+use crate::cluster::raft::hard_state::{
+    AtomicFile, Checkpoint, CheckpointFile, Content, HardStateFile,
+};
+use crate::cluster::raft::log_store::{JOURNAL, decode_entry};
+use crate::cluster::state::State;
+use crate::cluster::types::{ClusterId, LEVEL, ensure_level};
+use crate::coordinator::Transactions;
+use crate::disk::Directory;
+use crate::error::unless;
+use crate::log::{Shared, SharedOptions};
+use crate::partition::Partition;
+use crate::receipt::Durability;
+use crate::replication::{CATALOG, Command, data_shards};
+use crate::schedule::Maintenance;
+use crate::settings::TopicOptions;
+use crate::{ErrorKind, Result};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Gets each command that a replay has accepted, with the first offset and the leader epoch of an
+/// append.
+pub(crate) type Effect<'a> = &'a mut dyn FnMut(&Command, u64, u32) -> Result<()>;
+
+/// The files of one replica. Its broker may be running in another process.
+pub(crate) struct StoredReplica {
+    shard: u32,
+    cluster: Option<ClusterId>,
+    pub(crate) checkpoint: Checkpoint,
+    journal: Partition,
+    /// The index of an entry minus its offset in the journal.
+    shift: u64,
+}
+
+impl StoredReplica {
+    /// Opens a replica in the directory `~cluster`. Returns `None` if there is none, or if it has
+    /// received neither a snapshot nor an entry, so that its partitions are incomplete.
+    pub(crate) fn open(parent: &dyn Directory, shard: u32) -> Result<Option<Self>> {
+        let name = shard.to_string();
+        let Some(directory) = unless(ErrorKind::NotFound, parent.open_directory(&name))? else {
+            return Ok(None);
+        };
+        let Some(journal) = unless(ErrorKind::NotFound, directory.open_directory(JOURNAL))? else {
+            return Ok(None);
+        };
+        let checkpoint = CheckpointFile::open(directory.clone())?.get();
+        let hard_state = HardStateFile::open(directory.clone())?.get();
+        if checkpoint.node != hard_state.node {
+            bail!(
+                Corrupt,
+                "{}: the file `state` or `checkpoint` is missing, or is from another replica",
+                directory.path().display()
+            );
+        }
+        let options = SharedOptions {
+            maintenance: Maintenance::Manual,
+            ..SharedOptions::default()
+        };
+        let (id, shared) = ((JOURNAL, shard).into(), Shared::start(options, None)?);
+        let journal = Partition::open_shared(journal, id, TopicOptions::new(), &shared)?;
+        let has_history = checkpoint.applied.is_some() || journal.log_end_offset() > 0;
+        Ok(has_history.then_some(Self {
+            shard,
+            cluster: hard_state.cluster,
+            checkpoint,
+            journal,
+            shift: hard_state.shift,
+        }))
+    }
+
+    /// The state at the checkpoint.
+    pub(crate) fn checkpoint_state(&self) -> Result<State> {
+        if self.checkpoint.state.is_empty() {
+            return Ok(State::default());
+        }
+        State::from_bytes(&self.checkpoint.state)
+    }
+
+    /// Applies the entries after the checkpoint, and returns the last state.
+    ///
+    /// # Errors
+    /// `Conflict` if the journal does not continue the checkpoint. A running broker may have
+    /// replaced both meanwhile. `Unsupported` if the cluster needs a later version of annals.
+    pub(crate) fn replay(&self, effect: Effect<'_>) -> Result<State> {
+        let mut state = self.checkpoint_state()?;
+        ensure_level(state.catalog.level, LEVEL)?;
+        let (shard, journal) = (self.shard, &self.journal);
+        let gap = |index: u64| error!(Conflict, "the journal of shard {shard} lacks entry {index}");
+        let first = state.digest().count.saturating_sub(self.shift);
+        // After a snapshot, the journal ends before the checkpoint until it is purged.
+        let first = first.clamp(journal.log_start_offset(), journal.log_end_offset());
+        for records in journal.read(first).level(Durability::Written) {
+            let next_index = state.digest().count;
+            let records = unless(ErrorKind::OutOfRange, records)?.ok_or_else(|| gap(next_index))?;
+            for record in &records {
+                let entry = decode_entry(record.value())?;
+                let next_index = state.digest().count;
+                if entry.log_id.index > next_index {
+                    return Err(gap(next_index));
+                }
+                // An entry of an earlier leader may be left from the time before a snapshot.
+                if entry.log_id.index == next_index && Some(entry.log_id) > state.applied {
+                    state.replay(shard, &entry, effect)?;
+                    ensure_level(state.catalog.level, LEVEL)?;
+                }
+            }
+        }
+        Ok(state)
+    }
+}
+
+/// What a directory knows of its cluster at one moment. A backup has this in place of the replicas.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct CatalogCopy {
+    pub(super) cluster: Option<ClusterId>,
+    /// `None` if the directory has no replica of the catalog.
+    pub(super) state: Option<State>,
+    /// The data shards whose partitions the directory has.
+    pub(crate) shards: BTreeSet<u32>,
+    /// Whether this is a backup in which the shards and the catalog were made to fit together.
+    pub(super) is_consistent: bool,
+}
+
+impl Content for CatalogCopy {
+    const FILE_NAME: &str = CATALOG_COPY;
+}
+
+impl CatalogCopy {
+    /// Reads the directory `~cluster` of a broker or of a backup.
+    pub(crate) fn read(directory: &Arc<dyn Directory>) -> Result<Self> {
+        Self::read_with(directory, &mut |_, _, _| Ok(()))
+    }
+
+    /// Like [`CatalogCopy::read`]. `effect` gets the commands in the journal of the catalog.
+    pub(super) fn read_with(directory: &Arc<dyn Directory>, effect: Effect<'_>) -> Result<Self> {
+        if directory.names()?.iter().any(|name| name == CATALOG_COPY) {
+            let copy = AtomicFile::<Self>::open(directory.clone())?.get();
+            ensure_level(copy.state.as_ref().map_or(0, |it| it.catalog.level), LEVEL)?;
+            return Ok(copy);
+        }
+        let mut copy = Self::default();
+        for shard in CATALOG..=*data_shards().end() {
+            let mut read = || {
+                let Some(replica) = StoredReplica::open(&**directory, shard)? else {
+                    return Ok(());
+                };
+                copy.cluster = copy.cluster.or(replica.cluster);
+                if shard == CATALOG {
+                    copy.state = Some(replica.replay(effect)?);
+                } else {
+                    copy.shards.insert(shard);
+                }
+                Ok(())
+            };
+            read().map_err(|error: crate::Error| error.attach(InShard(shard)))?;
+        }
+        Ok(copy)
+    }
+
+    pub(crate) fn transactions(&self) -> Transactions {
+        self.state
+            .as_ref()
+            .map_or_else(Transactions::default, |it| {
+                it.catalog.coordinator.lock().transactions().clone()
+            })
+    }
+
+    /// Writes this into the empty directory `~cluster` of a backup. `has_waited` says whether the
+    /// backup has waited for the replicas to catch up between its steps.
+    pub(crate) fn write(mut self, directory: Arc<dyn Directory>, has_waited: bool) -> Result<()> {
+        // These tell a reader of the backup which partitions it has.
+        for shard in &self.shards {
+            directory.create_directory(&shard.to_string())?;
+        }
+        self.is_consistent |= has_waited && data_shards().all(|it| self.shards.contains(&it));
+        AtomicFile::<Self>::open(directory)?.update(|copy| *copy = self)
+    }
+}
+
+/// Marks an error with the shard whose files have caused it.
+pub(super) struct InShard(pub(super) u32);

@@ -1,0 +1,261 @@
+//! The way back from a lost majority, and the backups of a cluster.
+
+use crate::support::size;
+use crate::threads::{Server, open_all, open_at, three, values, wait_for};
+use annals::cluster::{Cluster, DetachReport, MemoryNetwork};
+use annals::disk::SimDisk;
+use annals::{Broker, ErrorKind, Record, Result, StartAt, TopicOptions};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+/// The topic `orders` gets three partitions, one in each shard, with ten records each. The group
+/// `billing` commits offset 7 in all of them.
+fn fill(broker: &Broker) -> Result<()> {
+    let orders = broker.create_topic("orders", TopicOptions::new().partitions(3))?;
+    for number in 0..30 {
+        let log = orders.partition(number / 10)?;
+        log.append([Record::new(&number.to_string())]).wait()?;
+    }
+    let offsets = (0..3).map(|number| (("orders", number), StartAt::Offset(7)));
+    broker.reset_group_offsets("billing", offsets)
+}
+
+fn assert_filled(broker: &Broker) -> Result<()> {
+    let expected: Vec<_> = (0..30).map(|number| number.to_string()).collect();
+    assert_eq!(values(broker, "orders"), expected);
+    assert_eq!(committed(broker)?, [7, 7, 7]);
+    Ok(())
+}
+
+fn committed(broker: &Broker) -> Result<Vec<u64>> {
+    let partitions = broker.describe_group("billing")?.partitions;
+    let offsets = partitions.into_iter().filter_map(|it| it.committed);
+    Ok(offsets.map(|it| it.offset).collect())
+}
+
+/// Cuts the power of a broker, and returns what its disk has then.
+pub(crate) fn kill(server: Server) -> SimDisk {
+    server.is_silent.store(true, Ordering::Relaxed);
+    server.disk.stop_after(0);
+    server.disk.after_power_cut()
+}
+
+fn detach(disk: &SimDisk) -> Result<(DetachReport, Broker)> {
+    let report = Cluster::detach_in(disk.root(), &[])?;
+    Ok((report, Broker::options().open_in(disk.root())?))
+}
+
+/// The disk of broker 3 after a power cut. The others need it for a majority, so its journals have
+/// all that `work` has done.
+fn survivor(work: impl FnOnce(&Broker) -> Result<()>) -> Result<SimDisk> {
+    let (_network, mut servers) = three();
+    kill(servers.remove(0));
+    work(&servers[0].broker)?;
+    Ok(kill(servers.remove(1)))
+}
+
+#[test]
+fn the_last_directory_becomes_a_broker_and_founds_a_new_cluster() -> Result<()> {
+    let disk = survivor(fill)?;
+    let refused = Broker::options().open_in(disk.root()).unwrap_err();
+    assert!(refused.to_string().contains("detach"), "{refused}");
+
+    let (report, alone) = detach(&disk)?;
+    assert_eq!(report.group_count, Some(1));
+    assert!(report.rewound_offsets.is_empty() && !report.is_consistent);
+    for partition in &report.partitions {
+        assert!(partition.has_replica && partition.last_timestamp.is_some());
+        assert_eq!(partition.log_end_offset, 10);
+    }
+    assert_filled(&alone)?;
+    alone.close()?;
+    let again = Cluster::detach_in(disk.root(), &[]).unwrap_err();
+    assert_eq!(again.kind(), ErrorKind::InvalidInput);
+
+    let network = MemoryNetwork::new();
+    let servers = open_all(&network, [SimDisk::new(4), SimDisk::new(5), disk]);
+    assert_filled(&servers[0].broker)
+}
+
+#[test]
+fn a_power_cut_at_any_moment_of_detaching_loses_nothing() -> Result<()> {
+    let original = survivor(fill)?;
+    for operation_count in (0..).step_by(size(13, 3, 1) as usize) {
+        let disk = original.after_power_cut();
+        disk.stop_after(operation_count);
+        let is_finished = Cluster::detach_in(disk.root(), &[]).is_ok();
+        let disk = disk.after_power_cut();
+        let broker = match Broker::options().open_in(disk.root()) {
+            Err(error) if error.kind() == ErrorKind::InvalidInput && !is_finished => {
+                detach(&disk)?.1
+            }
+            opened => opened?,
+        };
+        assert_filled(&broker)?;
+        if is_finished {
+            break;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_damaged_replica_is_named_and_can_be_left_out() -> Result<()> {
+    let disk = survivor(fill)?;
+    let cluster = disk.root().open_directory("~cluster")?;
+    let checkpoint = cluster.open_directory("2")?.open("checkpoint")?;
+    checkpoint.write_at(b"damage", 20)?;
+    drop(checkpoint);
+    let error = Cluster::detach_in(disk.root(), &[]).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Corrupt);
+    assert!(error.to_string().contains("shard 2"), "{error}");
+
+    cluster.remove_directory("2")?;
+    let report = wait_for("lock", || Cluster::detach_in(disk.root(), &[]).ok());
+    let lacking = report.partitions.iter().filter(|it| !it.has_replica);
+    assert_eq!(lacking.count(), 1);
+    Ok(())
+}
+
+#[test]
+fn open_transactions_are_aborted() -> Result<()> {
+    let (_network, mut servers) = three();
+    let broker = &servers[2].broker;
+    let orders = broker.create_topic("orders", TopicOptions::new().partitions(3))?;
+    let mut producer = broker.transactional_producer("shop").build()?;
+    let is_over = AtomicBool::new(false);
+    let images = thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
+                let mut transaction = producer.begin().unwrap();
+                transaction.send(&orders, Record::new("42")).unwrap();
+                transaction.commit().unwrap();
+            }
+        });
+        // A copy of the disk at some moment has records whose marker is missing.
+        let image = wait_for("open transaction", || {
+            let disk = servers[2].disk.after_power_cut();
+            let report = Cluster::detach_in(disk.root(), &[]).unwrap();
+            let mut partitions = report.partitions.iter();
+            partitions.any(|it| it.aborted_count > 0).then_some(disk)
+        });
+        is_over.store(true, Ordering::Relaxed);
+        image
+    });
+    servers.clear();
+
+    let alone = Broker::options().open_in(images.root())?;
+    let (orders, before) = (alone.topic("orders")?, values(&alone, "orders").len());
+    let mut producer = alone.transactional_producer("shop").build()?;
+    let mut transaction = producer.begin()?;
+    for _ in 0..3 {
+        transaction.send(&orders, Record::new("43"))?;
+    }
+    transaction.commit()?;
+    assert_eq!(values(&alone, "orders").len(), before + 3);
+    for number in 0..3 {
+        let log = orders.partition(number)?;
+        assert_eq!(log.last_stable_offset(), log.log_end_offset());
+    }
+    Ok(())
+}
+
+#[test]
+fn the_backup_of_a_running_broker_is_restored_by_detaching() -> Result<()> {
+    let (network, servers) = three();
+    let (backup, broker) = (SimDisk::new(7), &servers[1].broker);
+    broker.backup_in(backup.root())?;
+    fill(&servers[0].broker)?;
+    let report = broker.backup_in(backup.root())?;
+    assert_eq!((report.topic_count, report.missing_partitions), (1, vec![]));
+    assert_eq!(broker.backup_in(backup.root())?.copied_bytes, 0);
+
+    let cluster = Cluster::new(2, "backup", network.transport("backup")).peers(["1"]);
+    let options = Broker::options().cluster(cluster);
+    let refused = options
+        .open_in(backup.after_power_cut().root())
+        .unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::Conflict);
+
+    let (report, restored) = detach(&backup.after_power_cut())?;
+    assert!(report.is_consistent);
+    assert_filled(&restored)
+}
+
+#[test]
+fn a_backup_has_each_transaction_completely_or_not_at_all() -> Result<()> {
+    let (_network, servers) = three();
+    let broker = &servers[0].broker;
+    let topics = ["debits", "credits"];
+    let [debits, credits] = topics.map(|name| broker.create_topic(name, TopicOptions::new()));
+    let (debits, credits) = (debits?, credits?);
+    let mut producer = broker.transactional_producer("bank").build()?;
+    let mut transfer = || {
+        let mut transaction = producer.begin()?;
+        transaction.send(&debits, Record::new("1"))?;
+        transaction.send(&credits, Record::new("1"))?;
+        transaction.commit()
+    };
+    transfer()?;
+    let is_over = AtomicBool::new(false);
+    let backups: Vec<_> = thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
+                transfer().unwrap();
+            }
+        });
+        let backups = (0..size(2, 5, 200)).map(|seed| {
+            let backup = SimDisk::new(seed);
+            servers[1].broker.backup_in(backup.root()).map(|_| backup)
+        });
+        let backups = backups.collect();
+        is_over.store(true, Ordering::Relaxed);
+        backups
+    });
+    for backup in backups {
+        let (_, restored) = detach(&backup?)?;
+        let [debits, credits] = topics.map(|name| values(&restored, name).len());
+        assert!(debits == credits && debits > 0, "{debits}, {credits}");
+    }
+    Ok(())
+}
+
+#[test]
+fn shards_that_a_directory_lacks_are_reported_or_taken_from_another_one() -> Result<()> {
+    let (disk, other) = {
+        let (_network, mut servers) = three();
+        kill(servers.remove(0));
+        fill(&servers[0].broker)?;
+        (kill(servers.remove(1)), kill(servers.remove(0)))
+    };
+    // With more brokers, shard 2 could be elsewhere, and its partition would be empty here.
+    let cluster = disk.root().open_directory("~cluster")?;
+    cluster.remove_directory("2")?;
+    cluster.sync()?;
+    let (report, _) = detach(&disk.after_power_cut())?;
+    let mut lacking = report.partitions.iter().filter(|it| !it.has_replica);
+    let lacking = lacking.next().unwrap().partition.clone();
+    let orders = disk.root().open_directory("orders")?;
+    orders.remove_directory(&lacking.partition.to_string())?;
+    orders.create_directory(&lacking.partition.to_string())?;
+    orders.sync()?;
+
+    let (report, alone) = detach(&disk.after_power_cut())?;
+    let [rewound] = &report.rewound_offsets[..] else {
+        panic!("{report:?}");
+    };
+    assert_eq!(
+        (&rewound.partition, rewound.from, rewound.to),
+        (&lacking, 7, 0)
+    );
+    assert_eq!(committed(&alone)?.iter().sum::<u64>(), 14);
+
+    let stranger = open_at(&MemoryNetwork::new(), 1, "1", &[], SimDisk::new(9));
+    let strangers = [kill(stranger).root()];
+    let refused = Cluster::detach_in(disk.after_power_cut().root(), &strangers);
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
+
+    let report = Cluster::detach_in(disk.root(), &[other.root()])?;
+    assert!(report.partitions.iter().all(|it| it.has_replica));
+    assert_filled(&Broker::options().open_in(disk.root())?)
+}
