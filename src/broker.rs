@@ -1139,6 +1139,11 @@ impl Broker {
         topic.set_source(source);
     }
 
+    /// As [`Backend::is_remote`].
+    pub(crate) fn is_remote(&self) -> bool {
+        self.backend().is_remote()
+    }
+
     /// As [`Backend::barrier`].
     pub(crate) fn barrier(&self) -> Result<()> {
         self.backend().barrier()

@@ -272,15 +272,6 @@ impl Topic {
         Ok(true)
     }
 
-    /// Adds partitions to an internal topic, unless it has so many. No group reads such a topic.
-    pub(crate) fn grow_to(&self, count: u32) -> Result<()> {
-        if self.partition_count() >= count {
-            return Ok(());
-        }
-        let grow = |old: TopicOptions| Ok(old.partitions(old.partitions.max(count)));
-        self.alter(grow, |_| Ok(()))
-    }
-
     /// A unique number. A later topic with the same name gets another one.
     ///
     #[doc = example!(topic)]

@@ -68,6 +68,11 @@ pub(crate) trait Backend: PartitionSource {
         &OwnTransactions
     }
 
+    /// Whether the broker has no directory, and is only connected to others.
+    fn is_remote(&self) -> bool {
+        false
+    }
+
     /// Does at once what the backend would otherwise do from time to time.
     fn catch_up(&self) {}
 

@@ -70,6 +70,11 @@ pub(crate) trait Membership: Send + Sync {
 
     fn repeat_news(&self);
 
+    /// Only stream processes ask this, and they need a coordinator in this process.
+    fn has_commands_in_flight(&self) -> bool {
+        false
+    }
+
     fn subscribe(&self, subscription: Subscription) -> Result<bool>;
 
     fn release(&self, partitions: Vec<(TopicPartition, Ownership)>);
@@ -170,6 +175,10 @@ impl Membership for Arc<Member> {
 
     fn repeat_news(&self) {
         Member::repeat_news(self);
+    }
+
+    fn has_commands_in_flight(&self) -> bool {
+        Member::has_commands_in_flight(self)
     }
 
     fn subscribe(&self, subscription: Subscription) -> Result<bool> {

@@ -3,7 +3,7 @@
 use super::*;
 use crate::log::is_internal_name;
 use crate::settings::Retention;
-use crate::topology::{self, checkpoints_topic, no_process};
+use crate::topology::{self, DEFINITIONS_TOPIC, checkpoints_topic, no_process};
 
 /// Whether a change is checked for what it would break.
 #[derive(Clone, Copy, PartialEq)]
@@ -14,15 +14,32 @@ pub(super) enum Safeguards {
 
 impl topology::Topics for Broker {
     fn find(&self, name: &str) -> Result<Topic> {
-        self.topic(name)
+        match self.topic(name) {
+            // A definition may have arrived before the topics that it names.
+            Err(error) if error.kind() == ErrorKind::NotFound && name != DEFINITIONS_TOPIC => {
+                self.barrier().and_then(|()| self.topic(name))
+            }
+            found => found,
+        }
     }
 
     fn ensure_internal(&self, name: &str, options: TopicOptions) -> Result<Topic> {
         let id = self.inner.shared.random.lock().u128(1..);
-        match self.create_here(name, id, options, usize::MAX) {
+        let created = if !self.is_replicated() {
+            self.create_here(name, id, options, usize::MAX)
+        } else if let Some(topic) = unless(ErrorKind::NotFound, self.topic(name))? {
+            Ok(topic)
+        } else {
+            self.backend().create_topic(self, name, id, options)
+        };
+        match created {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => self.topic(name),
             created => created,
         }
+    }
+
+    fn is_replicated(&self) -> bool {
+        Broker::is_replicated(self)
     }
 }
 
@@ -80,7 +97,7 @@ impl Broker {
     /// `Conflict` if the process is running, `NotFound` if there is none of this name, `ReadOnly`
     /// if the broker cannot write. After `Io`, call it again to finish the deletion.
     pub fn delete_process(&self, name: &str) -> Result<()> {
-        self.check_writable()?;
+        self.ensure_processes_can_run()?;
         let checkpoints = checkpoints_topic(name);
         check_name(name).and_then(|()| check_name(&checkpoints))?;
         // A deletion that was cut off leaves only the topic.
@@ -93,13 +110,45 @@ impl Broker {
         unless(ErrorKind::NotFound, self.delete(&checkpoints)).map(drop)
     }
 
+    /// Fails unless this broker can change the topics of processes.
+    pub(crate) fn ensure_processes_can_run(&self) -> Result<()> {
+        if self.is_remote() {
+            bail!(
+                Unsupported,
+                "stream processes need a broker with a data directory, and this one is only \
+                 connected to others"
+            );
+        }
+        self.check_writable()
+    }
+
+    /// Changes the options of a topic that belongs to annals, and that no group reads.
+    pub(crate) fn alter_internal(
+        &self,
+        topic: &Topic,
+        change: impl Fn(TopicOptions) -> TopicOptions,
+    ) -> Result<()> {
+        while change(topic.options()) != topic.options() {
+            let change = |old| Ok(change(old));
+            if self.is_replicated() {
+                // After a conflict, this broker has the options of the other one.
+                let altered = self.backend().alter_topic(self, topic, Box::new(change));
+                unless(ErrorKind::Conflict, altered)?;
+                topic.check()?;
+            } else {
+                topic.alter(change, |_| Ok(()))?;
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) fn topology(&self) -> &Topology {
         &self.inner.topology
     }
 
     /// Whether a group belongs to a stream process.
     pub(crate) fn is_process(&self, group: &str) -> Result<bool> {
-        if self.is_replicated() || self.is_read_only() {
+        if self.is_remote() || self.is_read_only() {
             return Ok(false);
         }
         Ok(self.topology().definition(self, group)?.is_some())
@@ -110,7 +159,8 @@ impl Broker {
         &self,
         condition: impl Fn(&topology::Definition) -> bool,
     ) -> Result<Vec<String>> {
-        if self.is_replicated() {
+        if self.is_remote() {
+            // The broker at the other end checks its own processes.
             return Ok(Vec::new());
         }
         self.topology().names(self, condition)

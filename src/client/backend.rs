@@ -165,6 +165,10 @@ impl Backend for Client {
         &self.transactions
     }
 
+    fn is_remote(&self) -> bool {
+        true
+    }
+
     fn catch_up(&self) {
         if self.network().is_closed() {
             return;

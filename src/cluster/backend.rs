@@ -6,11 +6,12 @@ use crate::broker::{Alteration, Backend, Broker, Leaders};
 use crate::cluster::message::{Query, ReadRequest, ReadResponse};
 use crate::cluster::node::Node;
 use crate::cluster::replicas::poisoned;
+use crate::cluster::types::PROCESSES_LEVEL;
 use crate::coordinator;
 use crate::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets};
 use crate::partition::{AtEnd, Condition, Partition, Route};
 use crate::receipt::Receipt;
-use crate::record::SealedBatch;
+use crate::record::{BatchProducer, SealedBatch};
 use crate::replication::{
     CATALOG, Command, Done, Replication, Waiting, data_shards, shard_for, shard_of,
 };
@@ -224,6 +225,14 @@ impl ShardRoute {
 
 impl Route for ShardRoute {
     fn append(&self, batch: SealedBatch, condition: Condition, done: Arc<dyn Done>) -> Result<()> {
+        if batch.batch().producer().is_some_and(BatchProducer::is_task)
+            && node(&self.node)?.context.metadata.placement().level < PROCESSES_LEVEL
+        {
+            bail!(
+                Unsupported,
+                "stream processes need level {PROCESSES_LEVEL} of the cluster: upgrade all brokers"
+            );
+        }
         let command = Command::Append {
             topic_id: self.topic_id,
             partition: self.partition,

@@ -26,7 +26,10 @@ pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// of a command or a rule raises this number, and uses the addition only when the cluster has
 /// reached that level. The level of a cluster rises when all its brokers support a higher one, and
 /// never falls.
-pub(crate) const LEVEL: u32 = 1;
+pub(crate) const LEVEL: u32 = 2;
+
+/// From this level on, partitions drop the duplicates among the results of stream processes.
+pub(crate) const PROCESSES_LEVEL: u32 = 2;
 
 /// Fails if a broker that supports the level `own` must stay out of a cluster at level `cluster`.
 pub(crate) fn ensure_level(cluster: u32, own: u32) -> Result<()> {

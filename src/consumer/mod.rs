@@ -213,11 +213,25 @@ impl Consumer {
     }
 
     /// Gives up and takes over partitions, and reads nothing. `waker` is called at the next change.
+    ///
+    /// In a cluster, this blocks until the commands of the member are applied. So the member has its
+    /// partitions afterwards, as it has without a cluster.
     pub(crate) fn poll_group(&mut self, waker: &Waker) -> Result<()> {
         loop {
             *self.sleeper.waker.lock() = Some(waker.clone());
             self.options.broker.check()?;
+            let is_in_flight = |member: &Arc<dyn Membership>| member.has_commands_in_flight();
+            let was_in_flight = self.member.iter().any(is_in_flight);
             self.follow_group(true)?;
+            if was_in_flight || self.member.iter().any(is_in_flight) {
+                self.options.broker.barrier()?;
+                continue;
+            }
+            for index in 0..self.partitions.len() {
+                // Without a replica, this takes a response of the leader. It only serves commits,
+                // which report an error.
+                let _ = self.open_late(index);
+            }
             self.member.iter().for_each(|member| member.wait());
             if self.sleeper.waker.lock().is_some() {
                 return Ok(());

@@ -366,6 +366,11 @@ impl Member {
         Ok(())
     }
 
+    /// Whether the member waits for a cluster to apply one of its commands.
+    pub(crate) fn has_commands_in_flight(&self) -> bool {
+        self.state.lock().in_flight > 0
+    }
+
     /// Makes the next poll return the assignment again.
     pub(crate) fn repeat_news(&self) {
         self.inbox.has_news.store(true, SeqCst);

@@ -98,6 +98,7 @@ impl Producers {
             return Err(error.because(Reason::InvalidTransactionState));
         }
         match known {
+            Some(known) if sender.is_task() => Ok(known.check_results(sender)),
             Some(known) => known.check(sender, offset_count(batch), transaction),
             // It may have been forgotten, so any sequence is right.
             None => self.ensure_room().map(|()| Admission::Append),
@@ -197,6 +198,20 @@ impl Producer {
     fn marker_since(&self, transaction: u32) -> Option<u64> {
         let (ended, offset) = self.ended?;
         (transaction <= ended).then_some(offset)
+    }
+
+    /// Decides about results of a stream process: see [`BatchProducer::of_task`]. A task sends a
+    /// batch only when the one before it is stored, so any number that is not new is a duplicate.
+    /// It gets the offsets of the last batch.
+    fn check_results(&self, sender: BatchProducer) -> Admission {
+        match self.batches.back() {
+            Some(&(sequence, offset, count))
+                if (sender.epoch, sender.base_sequence) <= (self.epoch, sequence) =>
+            {
+                Admission::Duplicate(offset..offset + u64::from(count))
+            }
+            _ => Admission::Append,
+        }
     }
 
     /// Decides about a batch of `count` records. The order of the rules is Kafka's.
@@ -375,6 +390,22 @@ mod tests {
         assert_eq!(log.send(batch(0, 2), Some(3)), OLD_EPOCH);
         assert_eq!(log.send(batch(1, 2), Some(3)), OUT_OF_ORDER);
         assert_eq!(log.send(batch(1, 0), Some(3)), Ok(4));
+    }
+
+    #[test]
+    fn results_of_a_task_may_skip_numbers_and_are_stored_once() {
+        let mut log = Offsets::default();
+        let numbers = [0, 5, 9, 20, 21, 22, 1 << 31, (1 << 32) + 3];
+        for number in numbers.into_iter().chain(numbers) {
+            let BatchProducer {
+                id,
+                epoch,
+                base_sequence,
+            } = BatchProducer::of_task(u64::MAX, number);
+            log.send(idempotent((id, epoch, base_sequence), &[("", "")]), None)
+                .unwrap();
+        }
+        assert_eq!(log.end, numbers.len() as u64);
     }
 
     #[test]

@@ -1364,7 +1364,8 @@ impl Partition {
                     || log.refuses_writes()
                     || log.bounds.held_back_from().is_some()
             }
-            Target::Routed(_) => true,
+            // Lingering batches may be on any broker, so only what is stored counts.
+            Target::Routed(routed) => routed.held_back_from().is_some(),
         }
     }
 
@@ -1391,7 +1392,7 @@ impl Partition {
 
     /// As [`Log::roll`].
     pub(crate) fn roll_segment(&self) -> Result<()> {
-        self.with_log(|log| log.roll())
+        self.own_log("has other segments in each replica")?.roll()
     }
 }
 
@@ -1415,6 +1416,25 @@ impl Partition {
         match &self.0 {
             Target::Local(_) | Target::Follower(_) => Ok(self.log_end_offset()),
             Target::Routed(routed) => routed.confirmed_end(),
+        }
+    }
+
+    /// Like [`Partition::durable_offset`], without asking a leader.
+    pub(crate) fn known_durable_offset(&self) -> u64 {
+        match &self.0 {
+            Target::Local(_) | Target::Follower(_) => self.durable_offset(),
+            Target::Routed(routed) => routed.known().end,
+        }
+    }
+
+    /// Like [`Partition::last_stable_offset`], without asking a leader.
+    pub(crate) fn known_stable_offset(&self) -> u64 {
+        match &self.0 {
+            Target::Local(_) | Target::Follower(_) => self.last_stable_offset(),
+            Target::Routed(routed) => {
+                routed.known();
+                routed.readable_end(Isolation::ReadCommitted)
+            }
         }
     }
 

@@ -536,6 +536,29 @@ pub(crate) struct BatchProducer {
     pub(crate) base_sequence: i32,
 }
 
+impl BatchProducer {
+    /// The upper three bits of the id of a task. The ids of other producers have 53 bits.
+    const TASK_PREFIX: i64 = 0b010;
+
+    /// The fields for a batch of results of a stream process, whose first result has this `number`.
+    /// `task` is a random number that stays the same for the life of the task.
+    ///
+    /// A task numbers its results across all partitions, so the sequences in one partition have
+    /// gaps. The epoch holds the upper bits of the number.
+    pub(crate) fn of_task(task: u64, number: u64) -> Self {
+        Self {
+            id: Self::TASK_PREFIX << 61 | (task & u64::MAX >> 3).cast_signed(),
+            epoch: (number >> 31) as i16 & i16::MAX,
+            base_sequence: number as i32 & i32::MAX,
+        }
+    }
+
+    /// Whether [`BatchProducer::of_task`] has made this.
+    pub(crate) fn is_task(self) -> bool {
+        self.id >> 61 == Self::TASK_PREFIX
+    }
+}
+
 /// A stored batch.
 #[derive(Clone, Copy)]
 pub(crate) struct BatchRef<'a> {

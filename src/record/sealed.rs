@@ -291,6 +291,9 @@ fn check_header(batch: BatchRef<'_>) -> Result<()> {
         None if batch.is_transactional() => {
             Err(invalid("a batch of a transaction needs a producer id"))
         }
+        Some(producer) if producer.is_task() => Err(invalid(
+            "the producer id is one of those that stream processes use",
+        )),
         Some(producer) if producer.epoch < 0 || producer.base_sequence < 0 => Err(invalid(
             "a batch with a producer id needs an epoch and a sequence",
         )),

@@ -10,15 +10,16 @@
 //!
 //! Results are sent when their checkpoint is durable. After a crash, the last checkpoint says which
 //! results should be there. Records after it are truncated. That is safe, because none of their
-//! results were sent.
+//! results were sent. A cluster cannot truncate, so there the task writes a snapshot behind them.
 //!
 //! From time to time, the task writes a *snapshot*, a checkpoint with all states. Then the older
 //! checkpoints are deleted.
 
+use super::appender::{Appender, taken_over};
 use super::output::{BATCH_BYTES, Destination};
 use super::state::{Extent, Migrations, State, Store};
 use crate::partition::Partition;
-use crate::receipt::Appended;
+
 use crate::record::{Batch, Header, Record, RecordRef, Records, Timestamp, TopicPartition};
 use crate::topology::{CHECKPOINT_HEADER, Checkpoint, VERSION};
 use crate::{Error, Result};
@@ -38,12 +39,13 @@ const SNAPSHOT_FACTOR: u64 = 4;
 const OUTDATED_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) struct Changelog {
-    log: Partition,
+    appender: Appender,
     last: Checkpoint,
+    /// The offset at which the next checkpoint begins.
+    next_start: u64,
     /// Records that are not appended yet.
     batch: Batch,
-    /// The last append. The log has to end there, because only this task writes to it.
-    appended: Appended,
+
     /// The bytes since the start of the last snapshot, and those of the snapshot.
     bytes: u64,
     snapshot_bytes: u64,
@@ -73,16 +75,30 @@ impl Changelog {
     ///
     /// # Errors
     /// `Corrupt` if a part of the checkpoints is missing. `Unsupported` if the program cannot read
-    /// the states.
+    /// the states. `Fenced` if a member on another broker has replaced the checkpoints meanwhile.
     pub(super) fn restore<S: State>(
         log: Partition,
         migrations: &Migrations<'_, S>,
     ) -> Result<Restored<S>> {
-        if log.has_failed() {
+        if log.has_failed() && !log.is_replicated() {
             // The log is internal, so the user cannot be expected to reopen it.
             log.reopen()?;
         }
-        let last = Checkpoint::find_last(&log)?;
+        Partition::confirm_offsets([&log])?;
+        let end = log.known_offsets().end;
+        match Self::restore_before(log.clone(), end, migrations) {
+            Err(_) if log.is_replicated() && log.log_end_offset() > end => Err(taken_over(&log)),
+            restored => restored,
+        }
+    }
+
+    /// Restores from the records before `end`. The next append fails unless the log ends there.
+    fn restore_before<S: State>(
+        log: Partition,
+        end: u64,
+        migrations: &Migrations<'_, S>,
+    ) -> Result<Restored<S>> {
+        let last = Checkpoint::find_before(&log, end)?;
         let mut states = HashMap::new();
         let mut results = Vec::new();
         let (mut bytes, mut outdated_since) = (0, None);
@@ -124,18 +140,22 @@ impl Changelog {
             }
         }
 
-        log.truncate_here(last.end)?;
-        if log.log_end_offset() != last.end {
-            return Err(missing(&log, log.log_end_offset()));
+        let mut next_start = end;
+        if !log.is_replicated() {
+            log.truncate_here(last.end)?;
+            next_start = log.log_end_offset();
+            if next_start != last.end {
+                return Err(missing(&log, next_start));
+            }
         }
         if log.log_start_offset() < last.snapshot_start {
             // The process stopped after a snapshot, before it deleted the older checkpoints.
             log.delete_here(last.snapshot_start)?;
         }
         let changelog = Self {
-            appended: log.all_appended(),
-            log,
+            appender: Appender::at_end(log, next_start),
             last,
+            next_start,
             batch: Batch::unlimited(),
             bytes,
             snapshot_bytes,
@@ -152,6 +172,12 @@ impl Changelog {
         &self.last
     }
 
+    /// Whether an unfinished checkpoint follows the last one. Then the next one has to be a
+    /// snapshot, so that no restore reads those records.
+    pub(super) fn has_unfinished(&self) -> bool {
+        self.next_start != self.last.end
+    }
+
     /// Adds the results for one partition to the next checkpoint.
     pub(super) fn add_results(&mut self, results: &mut Destination, now: Timestamp) -> Result<()> {
         let id = results.log.id();
@@ -159,10 +185,10 @@ impl Changelog {
             "{} {} {}",
             id.topic,
             id.partition,
-            results.log.durable_offset()
+            results.log.known_durable_offset()
         );
         self.outdated_since.get_or_insert(now);
-        for batch in &mut results.batches {
+        for (_, batch) in &mut results.batches {
             let headers = [Header::new(TO_HEADER, &to)];
             self.push(&Record::new(batch.encoded()?).headers(&headers))?;
         }
@@ -188,20 +214,21 @@ impl Changelog {
     /// Completes a checkpoint. It still has to become durable.
     pub(super) fn complete(&mut self, checkpoint: Checkpoint) -> Result<()> {
         let mut checkpoint = Checkpoint {
-            start: self.last.end,
+            start: self.next_start,
             ..checkpoint
         };
         let json = serde_json::to_vec(&checkpoint).expect("its keys are strings");
         self.push(&Record::new(&json).headers(&[Header::new(CHECKPOINT_HEADER, VERSION)]))?;
         self.append()?;
-        checkpoint.end = self.appended.next_offset;
+        checkpoint.end = self.appender.end();
+        self.next_start = checkpoint.end;
         self.last = checkpoint;
         Ok(())
     }
 
     /// Whether the last checkpoint is durable. Without a waker, this blocks until it is.
-    pub(super) fn poll_durable(&self, waker: Option<&std::task::Waker>) -> Result<bool> {
-        self.log.wait_durable(&self.appended, waker)
+    pub(super) fn poll_durable(&mut self, waker: Option<&std::task::Waker>) -> Result<bool> {
+        self.appender.poll_durable(waker)
     }
 
     pub(super) fn is_too_large(&self, slack_bytes: u64) -> bool {
@@ -221,8 +248,11 @@ impl Changelog {
         checkpoint: Checkpoint,
         now: Timestamp,
     ) -> Result<()> {
-        self.log.roll_segment()?;
-        let snapshot_start = self.last.end;
+        // Replicas erase the old records by their `compaction_lag_max` instead.
+        if !self.appender.log.is_replicated() {
+            self.appender.log.roll_segment()?;
+        }
+        let snapshot_start = self.next_start;
         self.bytes = 0;
         self.add_states(store, Extent::All, now)?;
         self.complete(Checkpoint {
@@ -232,7 +262,7 @@ impl Changelog {
         self.snapshot_bytes = self.bytes;
         self.outdated_since = None;
         self.poll_durable(None)?;
-        self.log.delete_here(snapshot_start).map(drop)
+        self.appender.log.delete_here(snapshot_start).map(drop)
     }
 
     fn push(&mut self, record: &Record<'_>) -> Result<()> {
@@ -246,9 +276,7 @@ impl Changelog {
 
     fn append(&mut self) -> Result<()> {
         if !self.batch.is_empty() {
-            let end = self.appended.next_offset;
-            self.appended = self.log.store(&mut self.batch, Some(end))?;
-            self.log.wake_readers();
+            self.appender.append_at_end(&mut self.batch)?;
         }
         Ok(())
     }

@@ -55,6 +55,7 @@
 //! results of that checkpoint that are missing. A function may run twice for a record, but only one
 //! run counts.
 
+mod appender;
 mod changelog;
 mod copartition;
 mod encoding;
@@ -270,7 +271,8 @@ impl ProcessOptions {
     ///   plain consumers use its group.
     /// - `NotFound`: an input does not exist.
     /// - `Corrupt`: the topic with the checkpoints is gone, or was replaced.
-    /// - `Unsupported`: the broker belongs to a cluster.
+    /// - `Unsupported`: the broker is only connected to others.
+    /// - `Unavailable`, `OutcomeUnknown`: most brokers of a cluster do not respond.
     pub fn build<'f, S, F, R>(self, function: F) -> Result<Process<'f, S>>
     where
         S: State,
@@ -285,10 +287,9 @@ impl ProcessOptions {
 impl Settings {
     fn validate(&self) -> Result<()> {
         let Self { name, inputs, .. } = self;
-        if self.broker.is_replicated() {
-            bail!(Unsupported, "processes do not run in a cluster yet");
-        }
-        self.broker.check_writable()?;
+        self.broker.ensure_processes_can_run()?;
+        // Another broker may have created the topics just now.
+        self.broker.barrier()?;
         check_name(name)?;
         check_name(&checkpoints_topic(name))
             .map_err(|error| error.at("the name of the process is too long for its checkpoints"))?;
@@ -371,6 +372,8 @@ impl Settings {
     }
 
     fn find_checkpoints(&self, definition: &Definition) -> Result<()> {
+        // Another broker may have stored the definition just now.
+        self.broker.barrier()?;
         let name = checkpoints_topic(&self.name);
         match unless(ErrorKind::NotFound, self.broker.topic(&name))? {
             Some(topic) if topic.id() == definition.checkpoints_id => Ok(()),
@@ -426,6 +429,21 @@ impl Settings {
         }
         Ok(())
     }
+}
+
+/// Gives the topic with the checkpoints at least `count` partitions, and the options that it needs.
+fn prepare_checkpoints(broker: &Broker, checkpoints: &Topic, count: u32) -> Result<()> {
+    /// The replicas of a cluster cannot begin a file at each snapshot. So they erase the outdated
+    /// checkpoints from their first file within this time.
+    const ERASURE_LAG: Duration = Duration::from_secs(3600);
+    broker.alter_internal(checkpoints, |old| {
+        let new = old.partitions(old.partitions.max(count));
+        if broker.is_replicated() {
+            new.compaction_lag_max(ERASURE_LAG)
+        } else {
+            new
+        }
+    })
 }
 
 /// Gives all partitions with the same number to the same member, and moves as few as possible.

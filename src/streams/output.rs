@@ -1,11 +1,14 @@
 //! Results: the handle through which a function sends them, and the outbox in which they wait for
 //! their checkpoint.
 
+use super::appender::Appender;
 use super::operator::Failure;
 use super::test_driver::TestOutput;
 use crate::partition::Partition;
-use crate::receipt::Appended;
-use crate::record::{AsRecord, Batch, BatchMark, Header, Record, RecordRef, Timestamp};
+
+use crate::record::{
+    AsRecord, Batch, BatchMark, BatchProducer, Header, Record, RecordRef, Timestamp,
+};
 use crate::topic::Topic;
 use crate::topology::{Moment, Phase};
 use crate::{Broker, Error, ErrorKind, Result, TypedTopic};
@@ -120,7 +123,8 @@ struct OutputTopic {
 /// The results for one partition.
 pub(super) struct Destination {
     pub(super) log: Partition,
-    pub(super) batches: Vec<Batch>,
+    /// Each batch, with the number of its first result.
+    pub(super) batches: Vec<(u64, Batch)>,
 }
 
 impl Destination {
@@ -133,32 +137,27 @@ impl Destination {
 
     /// Adds a result whose size was checked.
     #[inline]
-    pub(super) fn push(&mut self, record: &Record<'_>) {
+    fn push(&mut self, number: u64, record: &Record<'_>) {
         let len_max = BATCH_BYTES.min(self.log.batch_bytes_max());
         let record_len = record.framed_len_max();
         match self.batches.last_mut() {
-            Some(batch) if batch.framed_len() + record_len <= len_max => batch.push(record),
+            Some((_, batch)) if batch.framed_len() + record_len <= len_max => batch.push(record),
             _ => {
                 let mut batch = Batch::unlimited();
                 batch.push(record);
-                self.batches.push(batch);
+                self.batches.push((number, batch));
             }
         }
     }
 
-    /// Appends the results to their partition. Returns what has to become durable there.
-    pub(super) fn send(&mut self) -> Result<Appended> {
-        let mut sent = self.log.all_appended();
-        for mut batch in self.batches.drain(..) {
-            // A failed sync and a `reopen` may have lost earlier results. Appending more would hide
-            // the gap, because recovery relies on results being sent in order.
-            if self.log.has_lost(&sent) {
-                bail!(Conflict, "{} has lost results", self.log.id());
-            }
-            sent = self.log.store(&mut batch, None)?;
-            self.log.wake_readers();
+    /// Begins to append the results to their partition. `task_id` is as for
+    /// [`BatchProducer::of_task`].
+    pub(super) fn send(self, task_id: u64) -> Result<Appender> {
+        let mut appender = Appender::new(self.log);
+        for (number, batch) in self.batches {
+            appender.append_results(batch, BatchProducer::of_task(task_id, number))?;
         }
-        Ok(sent)
+        Ok(appender)
     }
 }
 
@@ -227,7 +226,7 @@ impl Outbox {
                 .get_mut(&step.partition)
                 .expect("it has a result");
             destination.batches.truncate(step.batch_count);
-            if let Some((batch, mark)) = destination.batches.last_mut().zip(step.last_batch) {
+            if let Some(((_, batch), mark)) = destination.batches.last_mut().zip(step.last_batch) {
                 batch.rewind(mark);
             }
         }
@@ -269,7 +268,7 @@ impl Outbox {
                 topic: index,
                 partition,
                 batch_count: destination.batches.len(),
-                last_batch: destination.batches.last().map(Batch::mark),
+                last_batch: destination.batches.last().map(|(_, batch)| batch.mark()),
             });
         }
 
@@ -286,10 +285,10 @@ impl Outbox {
         let source = [Header::new(SOURCE_HEADER, &self.source)];
         let mut others = user_headers(record).peekable();
         if others.peek().is_none() {
-            destination.push(&record.headers(&source));
+            destination.push(self.totals.result_count, &record.headers(&source));
         } else {
             let headers: Vec<_> = source.into_iter().chain(others).collect();
-            destination.push(&record.headers(&headers));
+            destination.push(self.totals.result_count, &record.headers(&headers));
         }
 
         self.totals.result_count += 1;

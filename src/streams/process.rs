@@ -7,8 +7,9 @@ use super::report::{ProcessStats, Report};
 use super::state::{Migrations, State};
 use super::task::{Budget, Common, InputTopic, RESULT_BYTES_MAX, Task};
 use super::windows::{Window, Windows};
-use super::{Settings, by_number};
+use super::{Settings, by_number, prepare_checkpoints};
 use crate::health::{Activity, Monitor};
+use crate::partition::Partition;
 use crate::record::{OwnedRecord, Timestamp};
 use crate::schedule::Work;
 use crate::topic::Topic;
@@ -32,6 +33,9 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// How often a waiting member checks an input that may still lack records that were sent.
 const INCOMPLETE_INPUT_DELAY: Duration = Duration::from_millis(20);
+
+/// How often a member that depends on the progress of other tasks looks for that of other brokers.
+const OTHER_BROKERS_DELAY: Duration = Duration::from_millis(100);
 
 /// Calls a function for each record, and sends the results exactly once.
 ///
@@ -163,8 +167,8 @@ impl Membership {
             .group(&*settings.name)
             .for_process()
             .subscribe(settings.inputs.iter().map(String::as_str))
-            // A member keeps its partitions however long it works, so no other member writes their
-            // checkpoints meanwhile.
+            // A member keeps its partitions however long it works. Only in a cluster it can lose
+            // them, when its broker does not respond.
             .poll_interval_max(Duration::MAX)
             .assignor(by_number(&settings.inputs))
             .on_rebalance(note_change)
@@ -412,6 +416,8 @@ impl<'f, S: State> Process<'f, S> {
     ///   key in different partitions, which stops nothing.
     /// - `OutcomeUnknown`: after a crash, results may be sent twice, because their topic has
     ///   deleted records meanwhile. This stops nothing.
+    /// - `Unavailable`, `OutcomeUnknown`: most brokers of a cluster have not responded for 30
+    ///   seconds. A poll waits for them that long, whatever its timeout is.
     /// - `Corrupt`, `NoSpace`, `Io`, `Poisoned`, `NotFound`, `Closed`: as for reads and appends.
     ///
     /// # Panics
@@ -442,7 +448,8 @@ impl<'f, S: State> Process<'f, S> {
     ///
     /// Dropping the future loses nothing. Other tasks can run at least once in each call, and while
     /// a checkpoint waits for the disk. The function, reads, and the rare writing of all states run
-    /// on the calling thread. The broker's clock measures the timeout.
+    /// on the calling thread. In a cluster, so do a rebalance and a few round trips to the leaders.
+    /// The broker's clock measures the timeout.
     ///
     #[doc = example!(process)]
     /// async fn run(broker: Broker) -> Result<()> {
@@ -588,7 +595,9 @@ impl<'f, S: State> Process<'f, S> {
         let turn_start = (broker.clock().now(), broker.clock().timestamp());
         let seen_changes = broker.topology().changes.get();
         self.tasks().for_each(Task::note_ends);
-        let outlook = broker.topology().outlook(&broker, &self.settings.name)?;
+        let outlook = self.outlook()?;
+        let logs = self.slots.values().flat_map(|slot| &slot.task);
+        Partition::confirm_offsets(logs.flat_map(Task::input_logs))?;
         let (has_more, is_pending) = self.run_tasks(&outlook, disk_waker);
 
         let now = broker.clock().now();
@@ -630,6 +639,15 @@ impl<'f, S: State> Process<'f, S> {
         Ok(Step::Sleep(wake_at))
     }
 
+    fn outlook(&self) -> Result<Outlook> {
+        let Settings { broker, name, .. } = &*self.settings;
+        let topology = broker.topology();
+        if self.functions.uses_time() {
+            topology.learn_time(broker, name)?;
+        }
+        topology.outlook(broker, name)
+    }
+
     /// Stores the definition, and checks that the program can read the states of all partitions.
     ///
     /// Otherwise a wrong program could write to some partitions, and then no version of the program
@@ -645,6 +663,8 @@ impl<'f, S: State> Process<'f, S> {
             for partition in 0..checkpoints.partition_count() {
                 let log = checkpoints.partition(partition);
                 match log.and_then(|log| Changelog::restore(log, &self.migrations)) {
+                    // Members on other brokers may store later checkpoints before this one is used.
+                    Ok(_) if self.settings.broker.is_replicated() => {}
                     Ok(task) => drop(all.insert(partition, task)),
                     Err(error) if error.kind() == ErrorKind::Unsupported => {
                         return Err(error.at(format_args!("process {}", self.settings.name)));
@@ -735,7 +755,7 @@ impl<'f, S: State> Process<'f, S> {
             Some(restored) => restored,
             None => {
                 let checkpoints = self.checkpoints()?;
-                checkpoints.grow_to(number + 1)?;
+                prepare_checkpoints(&self.settings.broker, &checkpoints, number + 1)?;
                 Changelog::restore(checkpoints.partition(number)?, &self.migrations)?
             }
         };
@@ -842,9 +862,10 @@ impl<'f, S: State> Process<'f, S> {
         }
         slot.close();
         let mut task = self.open_task(number)?;
+        Partition::confirm_offsets(task.input_logs())?;
         task.note_ends();
-        let broker = &self.settings.broker;
-        let outlook = broker.topology().outlook(broker, &self.settings.name)?;
+        let outlook = self.outlook()?;
+        Partition::confirm_offsets(task.input_logs())?;
         let budget = Budget {
             cost: u64::MAX,
             step_count,
@@ -863,6 +884,14 @@ impl<'f, S: State> Process<'f, S> {
 
     /// Drops a task. It will be opened again at its last checkpoint.
     fn stop(&mut self, number: u32, failure: Failure) {
+        if failure.error.kind() == ErrorKind::Fenced && !failure.is_of_function {
+            // Two members have run the task at once, and the other one was faster. That is no
+            // fault: the group is about to tell one of them that it has lost the partition.
+            let slot = self.slots.get_mut(&number).expect("only a slot has a task");
+            slot.close();
+            slot.retry_at = self.settings.broker.clock().now() + RETRY_DELAY_MIN;
+            return;
+        }
         let place = format!("process {}, partition {number}", self.settings.name);
         let error = match failure.error.kind() {
             // The broker is open, so a topic was deleted.
@@ -1009,6 +1038,9 @@ impl<'f, S: State> Process<'f, S> {
             if may_wait && (task.lacks_records() || outlook.lacks_records) {
                 times.push(now.saturating_add(INCOMPLETE_INPUT_DELAY));
             }
+        }
+        if self.settings.broker.is_replicated() && (holds_back || self.functions.uses_time()) {
+            times.push(now.saturating_add(OTHER_BROKERS_DELAY));
         }
         let waits_for = outlook.slowest().filter(|_| holds_back);
         times.extend(self.report.hold_back(&self.settings.name, now, waits_for));

@@ -1,6 +1,7 @@
 //! A task: the input partitions that have the same number, their states, and their checkpoints.
 
 use super::Settings;
+use super::appender::Appender;
 use super::changelog::{Changelog, Restored, StoredResults};
 use super::copartition::KeySample;
 use super::input::{BufferedBytes, Input, Inputs, Next, Place, Turn};
@@ -10,10 +11,10 @@ use super::state::{Extent, State};
 use crate::coordinator::CommittedOffset;
 use crate::error::unless;
 use crate::partition::Partition;
-use crate::receipt::{Appended, Durability};
-use crate::record::{AsRecord, OwnedRecord, Timestamp};
+use crate::receipt::Durability;
+use crate::record::{Batch, OwnedRecord, Timestamp};
 use crate::topic::Topic;
-use crate::topology::{Checkpoint, InputPosition, Moment, Outlook, StateForm};
+use crate::topology::{Checkpoint, InputPosition, Moment, Outlook, StateForm, checkpoints_topic};
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -50,6 +51,8 @@ pub(super) struct Task<S> {
     settings: Arc<Settings>,
     common: Arc<Common>,
     partition: u32,
+    /// The same for all members that ever run this task, and for no other task.
+    id: u64,
     inputs: Inputs,
     pub(super) operator: Operator<S>,
     outbox: Outbox,
@@ -64,6 +67,8 @@ pub(super) struct Task<S> {
     saved_positions: Vec<InputPosition>,
     /// The records since the task was opened.
     record_count: u64,
+    /// See [`Checkpoint::awaits`].
+    awaits: Option<Timestamp>,
     /// When the last record was handled, by the monotonic clock.
     quiet_since: Duration,
     /// Errors for the caller of `poll` that do not stop the task.
@@ -76,7 +81,7 @@ enum Saving {
     /// The checkpoint is in the changelog, and has to become durable before these results are sent.
     Stored(Vec<Destination>),
     /// The results are appended, and have to become durable.
-    Sent(Vec<(Partition, Appended)>),
+    Sent(Vec<Appender>),
 }
 
 /// What a task has done in one turn.
@@ -114,6 +119,10 @@ impl<S: State> Task<S> {
         let last = restored.changelog.last().clone();
         broker.topology().publish(&settings.name, partition, &last);
 
+        let checkpoints = broker.topic(&checkpoints_topic(&settings.name))?;
+        // The id of a topic is random.
+        let id = (checkpoints.id() as u64).wrapping_add(partition.into());
+
         let mut inputs = Vec::new();
         let mut is_reset = false;
         for input in topics {
@@ -141,6 +150,7 @@ impl<S: State> Task<S> {
             settings: settings.clone(),
             common: common.clone(),
             partition,
+            id,
             inputs,
             operator: Operator::new(restored.store, last.time, functions),
             outbox: Outbox::new(broker, &settings.name, partition, last.result_count),
@@ -151,6 +161,7 @@ impl<S: State> Task<S> {
             step_count: 0,
             has_moved: false,
             record_count: 0,
+            awaits: last.awaits,
             quiet_since: broker.clock().now(),
             notices: Vec::new(),
         };
@@ -159,8 +170,9 @@ impl<S: State> Task<S> {
             task.send_missing(results)?;
         }
         let present = task.describe(functions);
-        if present.form.version != last.form.version && last.end > 0 {
-            // All states in the log must have the same version, so rewrite them all.
+        // All states in the log must have the same version, so a new one rewrites them all.
+        let is_migrated = present.form.version != last.form.version && last.end > 0;
+        if is_migrated || task.changelog.has_unfinished() {
             task.snapshot(functions)?;
         } else if is_reset || last.first_unsent.is_some() || present.next_timer != last.next_timer {
             task.begin_checkpoint(functions)?;
@@ -214,7 +226,8 @@ impl<S: State> Task<S> {
             }
         }
         removed_count += end.saturating_sub(next_offset);
-        if removed_count > 0 && sent_count < numbers.len() {
+        // A partition of a cluster drops the duplicates.
+        if removed_count > 0 && sent_count < numbers.len() && !log.is_replicated() {
             self.notices.push(error!(
                 OutcomeUnknown,
                 "records of {} were deleted or compacted since the process was interrupted, so up \
@@ -225,11 +238,28 @@ impl<S: State> Task<S> {
         }
 
         let mut missing = Destination::new(log);
-        for record in records().skip(sent_count) {
-            record.with_record(|record| missing.push(record));
+        let mut first = 0;
+        for records in &results.batches {
+            let mut skipped = sent_count.saturating_sub(first).min(records.len());
+            if skipped < records.len() && missing.log.is_replicated() {
+                // A cluster stores whole batches, and knows them by their first results.
+                skipped = 0;
+            }
+            let mut batch = Batch::unlimited();
+            for record in records.iter().skip(skipped) {
+                batch.push(&record);
+            }
+            if !batch.is_empty() {
+                let number = numbers[first + skipped].unwrap_or_default();
+                missing.batches.push((number, batch));
+            }
+            first += records.len();
         }
-        let sent = missing.send()?;
-        missing.log.wait_durable(&sent, None).map(drop)
+        missing.send(self.id)?.poll_durable(None).map(drop)
+    }
+
+    pub(super) fn input_logs(&self) -> impl Iterator<Item = &Partition> {
+        self.inputs.logs()
     }
 
     /// Remembers the end offsets of the inputs. See [`Inputs::note_ends`].
@@ -314,10 +344,7 @@ impl<S: State> Task<S> {
                 result.record_count += 1;
             } else {
                 if let Some(time) = self.inputs.held_back_time() {
-                    settings
-                        .broker
-                        .topology()
-                        .await_timers(&settings.name, time);
+                    self.await_timers(time);
                 }
                 break;
             }
@@ -332,6 +359,17 @@ impl<S: State> Task<S> {
             self.quiet_since = settings.broker.clock().now();
         }
         Ok(result)
+    }
+
+    /// Asks the upstream processes to fire their timers up to `time`. Those on other brokers read
+    /// this from the next checkpoint.
+    fn await_timers(&mut self, time: Timestamp) {
+        let Settings { broker, name, .. } = &*self.settings;
+        let has_timers = broker.topology().await_timers(name, time);
+        if has_timers && broker.is_replicated() && self.awaits < Some(time) {
+            self.awaits = Some(time);
+            self.has_moved = true;
+        }
     }
 
     /// Marks in the next checkpoint that the function has failed for the next record.
@@ -484,6 +522,7 @@ impl<S: State> Task<S> {
             form: self.form.clone(),
             result_count: self.outbox.result_count(),
             first_unsent: self.outbox.first_moment(),
+            awaits: self.awaits,
             ..checkpoint
         }
     }
@@ -533,20 +572,16 @@ impl<S: State> Task<S> {
             if !self.changelog.poll_durable(waker)? {
                 return Ok(false);
             }
-            let mut sent = Vec::new();
-            for mut destination in destinations.drain(..) {
-                let appended = destination.send()?;
-                sent.push((destination.log, appended));
-            }
-            self.saving = Saving::Sent(sent);
+            let sent = destinations.drain(..).map(|results| results.send(self.id));
+            self.saving = Saving::Sent(sent.collect::<Result<_>>()?);
             if waker.is_none() {
                 return Ok(false);
             }
         }
-        if let Saving::Sent(sent) = &self.saving {
+        if let Saving::Sent(sent) = &mut self.saving {
             let mut is_durable = true;
-            for (log, appended) in sent {
-                is_durable &= log.wait_durable(appended, waker)?;
+            for results in &mut *sent {
+                is_durable &= results.poll_durable(waker)?;
             }
             if !is_durable {
                 return Ok(false);
@@ -559,6 +594,11 @@ impl<S: State> Task<S> {
                     ..self.changelog.last().clone()
                 };
                 self.changelog.complete(sent)?;
+                if self.settings.broker.is_replicated() {
+                    // Other brokers read the mark from the log, so it must not be lost unnoticed.
+                    self.saving = Saving::Stored(Vec::new());
+                    return self.poll_checkpoint(functions, waker);
+                }
             }
             self.saving = Saving::No;
             self.publish();

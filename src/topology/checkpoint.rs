@@ -166,6 +166,10 @@ pub(crate) struct Checkpoint {
     pub(crate) result_count: u64,
     /// The moment of the first result of this checkpoint. Its results may not be sent yet.
     pub(crate) first_unsent: Option<Moment>,
+    /// Only in a cluster: the task holds back a record with this time, and asks the upstream
+    /// processes to fire their timers up to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) awaits: Option<Timestamp>,
 }
 
 impl Checkpoint {
@@ -183,8 +187,20 @@ impl Checkpoint {
     /// `Corrupt` if the checkpoints have been deleted or cannot be parsed. `Unsupported` if a later
     /// version of annals has written them.
     pub(crate) fn find_last(log: &Partition) -> Result<Self> {
-        let log_start = log.log_start_offset();
         let mut end = log.log_end_offset();
+        loop {
+            let found = Self::find_before(log, end);
+            // A member on another broker may have stored a snapshot, and deleted what was read.
+            if found.is_ok() || !log.is_replicated() || log.log_end_offset() == end {
+                return found;
+            }
+            end = log.known_offsets().end;
+        }
+    }
+
+    /// Like [`Checkpoint::find_last`], among the records before `end`.
+    pub(crate) fn find_before(log: &Partition, mut end: u64) -> Result<Self> {
+        let log_start = log.log_start_offset();
         let mut step = 16_u64;
         while end > log_start {
             let from = end.saturating_sub(step).max(log_start);

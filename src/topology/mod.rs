@@ -5,6 +5,10 @@
 //!
 //! The definitions are stored in the topic `__annals.processes`. The progress is a cache of the
 //! last [`Checkpoint`] of each task, so it is also known for a process that is not running.
+//!
+//! In a cluster, other brokers write definitions and checkpoints too. So both caches are compared
+//! with the ends of their logs before they are used, and a definition is only appended at the end
+//! that its writer has seen.
 
 mod checkpoint;
 
@@ -15,7 +19,9 @@ pub(crate) use checkpoint::{
 
 use crate::error::unless;
 use crate::log::INTERNAL_PREFIX;
-use crate::record::{AsRecord, Batch, Record, RecordBuf, Timestamp, TopicPartition};
+use crate::partition::{Condition, Partition};
+use crate::receipt::Durability;
+use crate::record::{Batch, Compression, Record, RecordBuf, Timestamp, TopicPartition};
 use crate::settings::TopicOptions;
 use crate::topic::Topic;
 use crate::wait::Watermark;
@@ -47,6 +53,9 @@ pub(crate) trait Topics {
 
     /// Returns an internal topic, and creates it if it does not exist.
     fn ensure_internal(&self, name: &str, options: TopicOptions) -> Result<Topic>;
+
+    /// Whether other brokers run processes on the same topics.
+    fn is_replicated(&self) -> bool;
 }
 
 /// What the broker remembers of a process.
@@ -119,7 +128,11 @@ pub(crate) struct Topology {
 }
 
 #[derive(Default)]
-struct Processes(BTreeMap<String, Entry>);
+struct Processes {
+    entries: BTreeMap<String, Entry>,
+    /// The offset up to which the definitions were read.
+    end: u64,
+}
 
 struct Entry {
     definition: Definition,
@@ -134,10 +147,21 @@ struct Entry {
 }
 
 impl Topology {
+    /// Locks the definitions, after reading those that other brokers have stored.
     fn lock(&self, topics: &dyn Topics) -> Result<MappedMutexGuard<'_, Processes>> {
+        let mut processes = self.lock_cached(topics)?;
+        processes.catch_up(topics)?;
+        Ok(processes)
+    }
+
+    fn lock_cached(&self, topics: &dyn Topics) -> Result<MappedMutexGuard<'_, Processes>> {
         let mut processes = self.processes.lock();
         if processes.is_none() {
-            *processes = Some(Processes::read(topics)?);
+            let mut stored = Processes::default();
+            if let Some(log) = definitions_log(topics)? {
+                stored.read(&log)?;
+            }
+            *processes = Some(stored);
         }
         Ok(MutexGuard::map(processes, Option::get_or_insert_default))
     }
@@ -145,7 +169,10 @@ impl Topology {
     /// The definition of a process, or `None` if there is no process of this name.
     pub(crate) fn definition(&self, topics: &dyn Topics, name: &str) -> Result<Option<Definition>> {
         let processes = self.lock(topics)?;
-        Ok(processes.0.get(name).map(|entry| entry.definition.clone()))
+        Ok(processes
+            .entries
+            .get(name)
+            .map(|entry| entry.definition.clone()))
     }
 
     /// The names of all processes whose definitions meet a condition.
@@ -155,26 +182,21 @@ impl Topology {
         condition: impl Fn(&Definition) -> bool,
     ) -> Result<Vec<String>> {
         let processes = self.lock(topics)?;
-        let entries = processes.0.iter();
+        let entries = processes.entries.iter();
         let found = entries.filter(|(_, entry)| condition(&entry.definition));
         Ok(found.map(|(name, _)| name.clone()).collect())
     }
 
-    /// Creates or changes a definition, durably. `change` gets the present one.
+    /// Creates or changes a definition, durably. `change` gets the present one. It is called again
+    /// if another broker was faster.
     pub(crate) fn define(
         &self,
         topics: &dyn Topics,
         name: &str,
-        change: impl FnOnce(Option<Definition>) -> Result<Definition>,
+        change: impl Fn(Option<Definition>) -> Result<Definition>,
     ) -> Result<()> {
-        let mut processes = self.lock(topics)?;
-        let old = processes.0.get(name).map(|entry| &entry.definition);
-        let new = change(old.cloned())?;
-        if old != Some(&new) {
-            write(topics, RecordBuf::json(&new)?.key(name))?;
-            processes.insert(name, new);
-        }
-        Ok(())
+        let change = |old| change(old).map(Some);
+        self.lock(topics)?.change(topics, name, change)
     }
 
     /// Changes the definition of a process that exists, durably.
@@ -182,23 +204,23 @@ impl Topology {
         &self,
         topics: &dyn Topics,
         name: &str,
-        change: impl FnOnce(&mut Definition),
+        change: impl Fn(&mut Definition),
     ) -> Result<()> {
-        self.define(topics, name, |old| {
+        // Each checkpoint calls this, and nearly never changes anything.
+        self.lock_cached(topics)?.change(topics, name, |old| {
             let mut definition = old.ok_or_else(|| no_process(name))?;
             change(&mut definition);
-            Ok(definition)
+            Ok(Some(definition))
         })
     }
 
     /// Forgets a process, durably. Returns whether there was one.
     pub(crate) fn remove(&self, topics: &dyn Topics, name: &str) -> Result<bool> {
         let mut processes = self.lock(topics)?;
-        if !processes.0.contains_key(name) {
+        if !processes.entries.contains_key(name) {
             return Ok(false);
         }
-        write(topics, RecordBuf::from(Record::tombstone().key(name)))?;
-        processes.0.remove(name);
+        processes.change(topics, name, |_| Ok(None))?;
         drop(processes);
         self.changes.increment();
         Ok(true)
@@ -277,30 +299,57 @@ impl Topology {
         self.with_entry(name, |entry| _ = entry.stopped.remove(&partition));
     }
 
-    /// Asks the upstream processes to fire their timers up to `time`.
+    /// Asks the upstream processes to fire their timers up to `time`. Returns whether they have any.
     ///
     /// A record with this time is stored. So if the user stores records in the order of their
     /// times, the inputs of these processes have no earlier ones to come.
-    pub(crate) fn await_timers(&self, name: &str, time: Timestamp) {
+    pub(crate) fn await_timers(&self, name: &str, time: Timestamp) -> bool {
+        let mut has_timers = false;
         let mut is_news = false;
         if let Some(processes) = &mut *self.processes.lock() {
             for ancestor in processes.ancestors(name) {
-                let entry = processes.0.get_mut(&ancestor).expect("it was just listed");
+                let entry = processes
+                    .entries
+                    .get_mut(&ancestor)
+                    .expect("it was just listed");
                 let mut timers = entry.progress.values().filter_map(|task| task.next_timer);
-                if entry.awaited < Some(time) && timers.any(|timer| timer.time <= time) {
-                    entry.awaited = Some(time);
-                    is_news = true;
+                if timers.any(|timer| timer.time <= time) {
+                    has_timers = true;
+                    is_news |= entry.awaited < Some(time);
+                    entry.awaited = entry.awaited.max(Some(time));
                 }
             }
         }
         if is_news {
             self.changes.increment();
         }
+        has_timers
+    }
+
+    /// Reads from the checkpoints of other brokers how far the time of a process has got, and which
+    /// of its timers downstream processes await. The next [`Outlook`] has both.
+    pub(crate) fn learn_time(&self, topics: &dyn Topics, name: &str) -> Result<()> {
+        if !topics.is_replicated() {
+            return Ok(());
+        }
+        let mut processes = self.lock_cached(topics)?;
+        processes.read_new_checkpoints(topics, name)?;
+        let all = processes.entries.keys();
+        let readers =
+            all.filter(|other| *other != name && processes.ancestors(other).contains(name));
+        for reader in readers.cloned().collect::<Vec<_>>() {
+            processes.read_new_checkpoints(topics, &reader)?;
+            let tasks = processes.entry(&reader)?.progress.values();
+            let awaited = tasks.filter_map(|task| task.awaits).max();
+            let entry = processes.entry(name)?;
+            entry.awaited = entry.awaited.max(awaited);
+        }
+        Ok(())
     }
 
     fn with_entry(&self, name: &str, change: impl FnOnce(&mut Entry)) {
         let mut processes = self.processes.lock();
-        if let Some(entry) = processes.as_mut().and_then(|all| all.0.get_mut(name)) {
+        if let Some(entry) = processes.as_mut().and_then(|all| all.entries.get_mut(name)) {
             change(entry);
         }
     }
@@ -311,7 +360,14 @@ impl Topology {
     /// end offsets of its inputs again afterwards: all results that are earlier than the frontiers
     /// are stored before those offsets.
     pub(crate) fn outlook(&self, topics: &dyn Topics, name: &str) -> Result<Outlook> {
-        let mut processes = self.lock(topics)?;
+        let mut processes = self.lock_cached(topics)?;
+        if topics.is_replicated()
+            && let Some(log) = definitions_log(topics)?
+        {
+            // Unlike `lock`, this must not go on without the leader: a writer could be missed.
+            Partition::confirm_offsets([&log])?;
+            processes.read(&log)?;
+        }
         let mut writers = Vec::new();
         let mut lacks_records = false;
         let upstream = processes.upstream(name);
@@ -358,25 +414,80 @@ enum Role {
 }
 
 impl Processes {
-    fn read(topics: &dyn Topics) -> Result<Self> {
-        let mut processes = Self::default();
-        let Some(topic) = unless(ErrorKind::NotFound, topics.find(DEFINITIONS_TOPIC))? else {
-            return Ok(processes);
-        };
-        for records in topic.partition(0)?.read(0) {
+    /// Reads the definitions that follow those which are known.
+    fn read(&mut self, log: &Partition) -> Result<()> {
+        for records in log.read(self.end) {
             for record in &records? {
                 let name = String::from_utf8_lossy(record.key().unwrap_or_default());
-                match record.json()? {
-                    Some(definition) => processes.insert(&name, definition),
-                    None => drop(processes.0.remove(&*name)),
-                }
+                self.set(&name, record.json()?);
+                self.end = record.offset() + 1;
             }
         }
-        Ok(processes)
+        Ok(())
+    }
+
+    /// Reads the definitions that other brokers have stored, and returns whether there were any. If
+    /// the leader does not respond, the replica on this broker has to do.
+    fn catch_up(&mut self, topics: &dyn Topics) -> Result<bool> {
+        let end = self.end;
+        if topics.is_replicated()
+            && let Some(log) = definitions_log(topics)?
+            && log.log_end_offset() > end
+        {
+            self.read(&log)?;
+        }
+        Ok(self.end > end)
+    }
+
+    /// Stores what `change` makes of a definition, if that is another one. `None` stands for none.
+    fn change(
+        &mut self,
+        topics: &dyn Topics,
+        name: &str,
+        change: impl Fn(Option<Definition>) -> Result<Option<Definition>>,
+    ) -> Result<()> {
+        loop {
+            let old = self.entries.get(name).map(|it| it.definition.clone());
+            let stored = change(old.clone()).and_then(|new| {
+                if new != old {
+                    self.end = write(topics, name, new.as_ref(), self.end)?;
+                    self.set(name, new);
+                }
+                Ok(())
+            });
+            // Any error may be due to a definition that another broker has stored meanwhile.
+            if stored.is_ok() || !self.catch_up(topics)? {
+                return stored;
+            }
+        }
+    }
+
+    fn set(&mut self, name: &str, definition: Option<Definition>) {
+        match definition {
+            Some(definition) => self.insert(name, definition),
+            None => drop(self.entries.remove(name)),
+        }
+    }
+
+    /// In a cluster, reads the last checkpoint of each task whose log has grown.
+    fn read_new_checkpoints(&mut self, topics: &dyn Topics, name: &str) -> Result<()> {
+        let checkpoints = topics.find(&checkpoints_topic(name))?;
+        let logs = (0..checkpoints.partition_count()).map(|number| checkpoints.partition(number));
+        let logs = logs.collect::<Result<Vec<_>>>()?;
+        Partition::confirm_offsets(&logs)?;
+        let entry = self.entry(name)?;
+        for (number, log) in (0..).zip(&logs) {
+            let last = entry.progress.entry(number).or_default();
+            if last.end < log.known_offsets().end {
+                *last = Checkpoint::find_last(log)?;
+                entry.latest = entry.latest.max(last.time.latest);
+            }
+        }
+        Ok(())
     }
 
     fn insert(&mut self, name: &str, definition: Definition) {
-        if let Some(entry) = self.0.get_mut(name) {
+        if let Some(entry) = self.entries.get_mut(name) {
             entry.definition = definition;
             return;
         }
@@ -388,11 +499,11 @@ impl Processes {
             stopped: BTreeSet::new(),
             shared: Weak::<()>::new(),
         };
-        self.0.insert(name.to_owned(), entry);
+        self.entries.insert(name.to_owned(), entry);
     }
 
     fn entry(&mut self, name: &str) -> Result<&mut Entry> {
-        self.0.get_mut(name).ok_or_else(|| no_process(name))
+        self.entries.get_mut(name).ok_or_else(|| no_process(name))
     }
 
     fn progress(&mut self, topics: &dyn Topics, name: &str, partition: u32) -> Result<&Checkpoint> {
@@ -411,11 +522,11 @@ impl Processes {
 
     /// The processes that send to an input of `name`.
     fn writers(&self, name: &str) -> Vec<String> {
-        let Some(reader) = self.0.get(name) else {
+        let Some(reader) = self.entries.get(name) else {
             return Vec::new();
         };
         let inputs = &reader.definition.inputs;
-        let writers = self.0.iter().filter(|(_, writer)| {
+        let writers = self.entries.iter().filter(|(_, writer)| {
             let outputs = &writer.definition.outputs;
             inputs.iter().any(|input| outputs.contains(input))
         });
@@ -447,8 +558,8 @@ impl Processes {
     /// which would meanwhile run ahead on its other inputs. A process that depends on a join is
     /// left out, so two joins never wait for each other.
     fn possible_writers(&self, topics: &dyn Topics, name: &str) -> Vec<String> {
-        let is_join = |process: &str| self.0[process].definition.inputs.len() > 1;
-        if !self.0.contains_key(name) || !is_join(name) {
+        let is_join = |process: &str| self.entries[process].definition.inputs.len() > 1;
+        if !self.entries.contains_key(name) || !is_join(name) {
             return Vec::new();
         }
         let is_possible = |(process, entry): &(&String, &Entry)| {
@@ -457,7 +568,7 @@ impl Processes {
                 && !is_join(process)
                 && !self.ancestors(process).iter().any(|other| is_join(other))
         };
-        let possible = self.0.iter().filter(is_possible);
+        let possible = self.entries.iter().filter(is_possible);
         let possible: Vec<_> = possible.map(|(process, _)| process.clone()).collect();
         let is_unused = |input: &String| {
             topics
@@ -465,7 +576,7 @@ impl Processes {
                 .and_then(|topic| topic.is_unused())
                 .unwrap_or(false)
         };
-        if possible.is_empty() || !self.0[name].definition.inputs.iter().any(is_unused) {
+        if possible.is_empty() || !self.entries[name].definition.inputs.iter().any(is_unused) {
             return Vec::new();
         }
         possible
@@ -490,6 +601,18 @@ impl Processes {
         for input in &self.entry(name)?.definition.inputs {
             inputs.extend(unless(ErrorKind::NotFound, topics.find(input))?);
         }
+        if topics.is_replicated() {
+            // Other brokers go on meanwhile. That is safe in this order: the upstream frontiers, the
+            // checkpoints, the ends of the inputs. An outdated checkpoint only holds readers back.
+            self.read_new_checkpoints(topics, name)?;
+            let mut logs = Vec::new();
+            for input in &inputs {
+                for partition in 0..input.partition_count() {
+                    logs.push(input.partition(partition)?);
+                }
+            }
+            Partition::confirm_offsets(&logs)?;
+        }
         let latest = self.entry(name)?.latest;
         let task_count = inputs.iter().map(Topic::partition_count).max().unwrap_or(0);
         let mut frontiers = Vec::new();
@@ -512,8 +635,8 @@ impl Processes {
                 let is_incomplete = log.may_lack_records();
                 let position = task.inputs.get(input.name());
                 let handled = position.map_or(0, InputPosition::offset);
-                has_records |=
-                    is_incomplete || log.log_end_offset() > handled.max(log.log_start_offset());
+                let offsets = log.known_offsets();
+                has_records |= is_incomplete || offsets.end > handled.max(offsets.start);
                 *lacks_records |= is_incomplete;
             }
 
@@ -528,17 +651,37 @@ impl Processes {
     }
 }
 
-/// Appends a record to the definitions, and waits until it is durable.
-fn write(topics: &dyn Topics, record: RecordBuf) -> Result<()> {
+fn definitions_log(topics: &dyn Topics) -> Result<Option<Partition>> {
+    let topic = unless(ErrorKind::NotFound, topics.find(DEFINITIONS_TOPIC))?;
+    topic.map(|topic| topic.partition(0)).transpose()
+}
+
+/// Appends a definition or its tombstone, waits until that is durable, and returns the new end. In
+/// a cluster, it fails with `Conflict` unless the log ends at `end`.
+fn write(
+    topics: &dyn Topics,
+    name: &str,
+    definition: Option<&Definition>,
+    end: u64,
+) -> Result<u64> {
     let topic = topics.ensure_internal(DEFINITIONS_TOPIC, TopicOptions::new())?;
     let log = topic.partition(0)?;
-    if log.has_failed() {
-        // The log is internal, so the user cannot be expected to reopen it.
-        log.reopen()?;
-    }
     let mut batch = Batch::unlimited();
-    record.with_record(|record| batch.push(record));
-    log.append_batch(&mut batch).wait().map(drop)
+    match definition {
+        Some(definition) => batch.push(&RecordBuf::json(definition)?.key(name)),
+        None => batch.push(&Record::tombstone().key(name)),
+    }
+    let stored = if log.is_replicated() {
+        let sealed = log.seal_batch(&mut batch, Compression::None)?;
+        log.append_sealed(sealed, Durability::Durable, Condition::EndsAt(end))
+    } else {
+        if log.has_failed() {
+            // The log is internal, so the user cannot be expected to reopen it.
+            log.reopen()?;
+        }
+        log.append_batch(&mut batch)
+    };
+    Ok(stored.wait()?.next_offset())
 }
 
 pub(crate) fn no_process(name: &str) -> crate::Error {
