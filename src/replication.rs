@@ -48,6 +48,11 @@ pub(crate) fn shard_for(command: &Command) -> u32 {
             partition,
             ..
         }
+        | Command::PurgeTombstones {
+            topic_id,
+            partition,
+            ..
+        }
         | Command::ForgetProducers {
             topic_id,
             partition,
@@ -104,6 +109,12 @@ pub(crate) enum Command {
     },
     /// Forgets the producers that have written nothing from an offset on.
     ForgetProducers {
+        topic_id: u128,
+        partition: u32,
+        before: u64,
+    },
+    /// Lets the replicas remove the tombstones before an offset. All have compacted up to there.
+    PurgeTombstones {
         topic_id: u128,
         partition: u32,
         before: u64,

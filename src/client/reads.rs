@@ -508,6 +508,7 @@ impl Reads {
                 log_end: offset(&ends)?.max(found.map_or(0, |it| it.0 + 1)),
                 stable_end,
                 found,
+                ..Offsets::default()
             })
         };
         Ok(queries.iter().map(combine).collect())
@@ -739,6 +740,8 @@ fn to_fetched(data: &PartitionData, from: u64) -> Result<Fetched> {
         log_end,
         stable_end: offset(data.last_stable_offset)?,
         aborted,
+        // Kafka's protocol does not tell which tombstones were removed.
+        ..Fetched::default()
     })
 }
 

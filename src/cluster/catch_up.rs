@@ -13,6 +13,7 @@ use crate::cluster::state::shard::PartitionState;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::on_disk;
 use crate::record::{BatchRef, FRAME_LEN};
+use crate::replication::diverged;
 use crate::{ErrorKind, Result};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -79,16 +80,48 @@ impl CatchUp {
     fn missing(&self, state: &State) -> Result<Vec<Missing>> {
         let broker = self.context.broker.upgrade()?;
         let mut missing = Vec::new();
-        for (&key, &PartitionState { start, end, .. }) in &state.shard.logs {
-            let log_end = self
-                .context
-                .metadata
-                .with_partition(&broker, key, |log| Ok(log.log_end_offset()))?;
+        for (
+            &key,
+            &PartitionState {
+                start, end, purges, ..
+            },
+        ) in &state.shard.logs
+        {
+            let log_end = self.context.metadata.with_partition(&broker, key, |log| {
+                // The copies may lack these tombstones.
+                log.0.allow_purges(purges);
+                Ok(log.log_end_offset())
+            })?;
             if log_end.is_some_and(|log_end| log_end < end) {
                 missing.push(Missing { key, start, end });
             }
         }
         Ok(missing)
+    }
+
+    /// Fails if this replica may have values whose tombstones it can no longer copy.
+    ///
+    /// A purge waits for all members of the shard. So this only happens to a replica that has kept
+    /// its records while it was no member.
+    fn ensure_no_tombstone_missed(&self, state: &State) -> Result<()> {
+        let (own, broker) = (self.machine.state(), self.context.broker.upgrade()?);
+        for (key, row) in &state.shard.logs {
+            // A new replica has only what it has copied, and that was compacted.
+            if own.shard.logs.get(key).is_none_or(|own| own.end == 0) {
+                continue;
+            }
+            self.context.metadata.with_partition(&broker, *key, |log| {
+                let end = log.log_end_offset();
+                if row.start < end && end < row.purges.end {
+                    return Err(diverged(format_args!(
+                        "{} ends at offset {end}, and the others have removed later tombstones",
+                        log.id()
+                    )));
+                }
+                Ok(())
+            })?;
+        }
+        Ok(())
     }
 
     /// Copies the records that a snapshot lists and this broker lacks.
@@ -98,7 +131,11 @@ impl CatchUp {
         state: Arc<State>,
     ) -> Result<()> {
         let catch_up = self.clone();
-        for Missing { key, start, end } in on_disk(move || catch_up.missing(&state)).await? {
+        let find_missing = move || {
+            catch_up.ensure_no_tombstone_missed(&state)?;
+            catch_up.missing(&state)
+        };
+        for Missing { key, start, end } in on_disk(find_missing).await? {
             let mut last_end = None;
             loop {
                 let broker = self.context.broker.upgrade()?;

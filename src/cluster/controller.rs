@@ -13,6 +13,7 @@ use crate::cluster::shard::{Shard, is_alive};
 use crate::cluster::shards::Shards;
 
 use crate::cluster::state::shard::PartitionState;
+use crate::cluster::tombstones::purge_tombstones;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{BrokerInfo, Types, on_disk};
 use crate::coordinator::{self, SessionTimers, TransactionTimers};
@@ -421,6 +422,10 @@ impl Controller {
                 report(
                     "enforce retention",
                     on_disk(move || controller.enforce_retention(&shard_to_trim)).await,
+                );
+                report(
+                    "purge tombstones",
+                    purge_tombstones(&self.context, &shard).await,
                 );
                 report("transfer leadership", shard.spread_leaders().await);
             }

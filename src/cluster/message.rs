@@ -58,6 +58,9 @@ pub(crate) enum Request {
     Read(ReadRequest),
     /// Asks for the number of a shard's leader, if there is one, and for the leader epoch.
     Leadership(u32),
+    /// Asks a replica of a shard up to which offsets it has compacted these partitions. The response
+    /// has an offset for each. There is none from a replica that has not caught up.
+    Compacted(u32, Vec<(u128, u32)>),
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -100,6 +103,7 @@ impl From<&ReadResponse> for Fetched {
             log_end: response.offsets.log_end,
             stable_end: response.offsets.stable_end,
             aborted: response.aborted.clone(),
+            purges: response.offsets.purges,
         }
     }
 }

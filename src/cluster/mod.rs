@@ -13,6 +13,7 @@
 //     bootstrap     founds or joins a cluster
 //     replicas      opens, verifies and deletes the replicas on this broker
 //     controller    placement, removal of brokers, timers
+//     tombstones    lets the replicas remove the tombstones that none of them needs
 //     reads         fetches and offsets at the leader, for brokers without the records
 //     router        finds leaders, and sends proposals to them
 //     shards        the open replicas
@@ -62,6 +63,7 @@ mod state;
 mod stored;
 #[cfg(test)]
 mod tests;
+mod tombstones;
 mod transport;
 mod types;
 

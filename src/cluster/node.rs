@@ -14,6 +14,7 @@ use crate::cluster::router::Router;
 use crate::cluster::rpc::Incoming;
 use crate::cluster::shards::Shards;
 use crate::cluster::state::State;
+use crate::cluster::tombstones::compacted_offsets;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{Types, on_disk};
 use crate::coordinator::{Command, Host};
@@ -264,6 +265,12 @@ impl Node {
                     Lane::Control
                 };
                 rpc.respond(&incoming, lane, Some(Mirrored(response)));
+            }
+            Request::Compacted(number, keys) => {
+                if self.shards.has_replica(number) {
+                    let response = compacted_offsets(&self.context, keys).await;
+                    rpc.respond(&incoming, Lane::Control, response.ok());
+                }
             }
             Request::IsMoving(number) => {
                 let leader = self

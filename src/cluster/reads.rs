@@ -282,6 +282,7 @@ fn read_log(log: &Arc<Log>, query: Query) -> Result<ReadResponse> {
                 log_end: fetched.log_end,
                 stable_end: fetched.stable_end,
                 found: None,
+                purges: fetched.purges,
             };
             (offsets, fetched.batches, fetched.aborted)
         }

@@ -380,6 +380,11 @@ impl Shard {
                 partition,
                 ..
             }
+            | Command::PurgeTombstones {
+                topic_id,
+                partition,
+                ..
+            }
             | Command::ForgetProducers {
                 topic_id,
                 partition,

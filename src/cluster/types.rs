@@ -30,6 +30,8 @@ pub(crate) const LEVEL: u32 = 2;
 
 /// From this level on, partitions drop the duplicates among the results of stream processes.
 pub(crate) const PROCESSES_LEVEL: u32 = 2;
+/// From this level on, there is the command `PurgeTombstones`.
+pub(crate) const PURGES_LEVEL: u32 = 2;
 
 /// Fails if a broker that supports the level `own` must stay out of a cluster at level `cluster`.
 pub(crate) fn ensure_level(cluster: u32, own: u32) -> Result<()> {

@@ -156,6 +156,7 @@ impl Read {
             log_end,
             stable_end,
             aborted,
+            ..
         } = call
             .read(partition.fetch(from, limits), topic, &partition)
             .await?;

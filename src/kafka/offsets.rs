@@ -111,6 +111,8 @@ pub(crate) fn prepare_entry(
         records.next_offset = records.next_offset.min(offset);
         revision = log.read(records.next_offset).revision_at(offset);
         before = Some((log, records));
+    } else if let Ok(log) = topic.open_partition(partition.partition) {
+        revision = log.read(offset).revision_at(offset);
     }
     let entry = CommitEntry {
         partition,

@@ -5,6 +5,7 @@ use crate::receipt::{Appended, Durability};
 use crate::record::Isolation;
 use crate::wait::Watermark;
 use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::task::Waker;
 
@@ -237,6 +238,50 @@ impl Truncations {
     }
 }
 
+/// The purges that the logs with the same records have agreed on. Each log carries them out at its
+/// own pace, so this is what a reader has to reckon with in any of them.
+///
+/// All these logs are compacted up to `end`. So a reader that has begun after the last purge has
+/// seen no value whose tombstone may be gone.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Purges {
+    pub(crate) count: u32,
+    /// The tombstones before this offset may be removed.
+    pub(crate) end: u64,
+}
+
+impl Purges {
+    pub(crate) fn is_none(&self) -> bool {
+        self.count == 0
+    }
+}
+
+/// The latest [`Purges`] that are known. They can be read without a lock.
+#[derive(Default)]
+pub(crate) struct KnownPurges {
+    count: AtomicU32,
+    /// Raised before `count`.
+    end: AtomicU64,
+}
+
+impl KnownPurges {
+    pub(crate) fn get(&self) -> Purges {
+        let count = self.count.load(Ordering::Acquire);
+        let end = self.end.load(Ordering::Acquire);
+        Purges { count, end }
+    }
+
+    /// Returns whether `purges` are news.
+    pub(crate) fn raise(&self, purges: Purges) -> bool {
+        if purges.count <= self.count.load(Ordering::Acquire) {
+            return false;
+        }
+        self.end.fetch_max(purges.end, Ordering::AcqRel);
+        self.count.fetch_max(purges.count, Ordering::AcqRel);
+        true
+    }
+}
+
 /// What readers have to know about compactions and truncations, also those of earlier processes.
 ///
 /// Most of it is a copy of the file `state`, so that readers need not wait for a sync.
@@ -250,6 +295,8 @@ pub(super) struct History {
     replaced_to: AtomicU64,
     /// A copy of [`State::last_truncation`].
     last_truncation: Mutex<(u64, Option<u64>)>,
+    /// With an external cleanup, the log removes only these tombstones.
+    pub(super) allowed: KnownPurges,
 }
 
 impl History {

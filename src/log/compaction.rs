@@ -55,10 +55,14 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The delay before a retry after damage or a missing codec. Neither goes away by itself.
 const DAMAGE_DELAY: Duration = Duration::from_secs(3600);
 
-/// When a log may be compacted next, by the monotonic clock.
+/// What decides when a log is compacted next, besides its stored state.
 #[derive(Default)]
 pub(super) struct CompactionTimer {
+    /// By the monotonic clock.
     retry_at: Duration,
+    /// A pass of this process has removed the tombstones before this offset. With an external
+    /// cleanup, the next purge waits until it may go further.
+    purged_to: u64,
 }
 
 impl CompactionTimer {
@@ -322,7 +326,9 @@ impl Pass {
             };
             return Ok(required.map(|_| pass).ok_or(None));
         };
-        let state = log.lock_upkeep_for_write()?.state.get();
+        let upkeep = log.lock_upkeep_for_write()?;
+        let (state, purged_to) = (upkeep.state.get(), upkeep.compaction.purged_to);
+        drop(upkeep);
         let (mut clean_bytes, mut dirty_bytes, mut end) = (0, 0, 0);
         let stable_end = stable_end(log);
         for offsets in log.segments.complete_from(0) {
@@ -338,9 +344,16 @@ impl Pass {
                 clean_bytes += bytes;
             }
         }
-        // With an external cleanup, tombstones stay: a log that is far behind still needs them.
-        let may_purge = state.purge_to > 0 && log.shared.cleanup == Cleanup::Own;
-        let since = Duration::from_secs(log.time().saturating_sub(state.purge_since).into());
+        let purge_to = match log.shared.cleanup {
+            Cleanup::Own => state.purge_to,
+            // Another log that is far behind may still need the later tombstones.
+            Cleanup::External => match state.purge_to.min(log.allowed_purges().end) {
+                allowed if allowed > purged_to => allowed,
+                _ => 0,
+            },
+        };
+        let may_purge = purge_to > 0;
+        let since = state.tombstone_age(log.time());
         let is_purge = may_purge && since > tombstone_age;
         // Near the disk limit, half of the log may never become dirty.
         let weight = if log.shared.space.is_nearly_exhausted() {
@@ -357,7 +370,7 @@ impl Pass {
         log.producer_state.ensure_no_doubt(deleted_to..end)?;
         if is_purge {
             // Before the first tombstone is gone, so that each reader that began earlier notices.
-            log.history.announce_purge(state.purge_to);
+            log.history.announce_purge(purge_to);
             log.lock_upkeep_for_write()?
                 .commit_state(|state| state.purges += 1)?;
         }
@@ -366,7 +379,7 @@ impl Pass {
             is_by_key: true,
             noted_to: state.compacted_to.max(log.bounds.start()).min(end),
             end,
-            purge_to: if is_purge { state.purge_to } else { 0 },
+            purge_to: if is_purge { purge_to } else { 0 },
             ..pass
         }))
     }
@@ -700,6 +713,7 @@ impl Pass {
         if !self.is_by_key {
             return Ok(Progress::Finished);
         }
+        upkeep.compaction.purged_to = upkeep.compaction.purged_to.max(self.purge_to);
         upkeep.commit_state(|state| {
             state.compacted_to = state.compacted_to.max(self.end);
             // Tombstones that already wait for a purge keep their time.

@@ -2,7 +2,7 @@
 //! on: a server, or another log.
 
 use crate::Result;
-use crate::log::{Log, lookup};
+use crate::log::{Log, Purges, lookup};
 use crate::receipt::Durability;
 use crate::record::{AbortedTransaction, BatchRef, Isolation, Timestamp};
 use crate::segment::Frames;
@@ -57,6 +57,8 @@ pub(crate) struct Fetched {
     /// The aborted transactions that have records in `batches`, by their first offsets. The
     /// receiver has to skip these records. It is empty for [`Isolation::ReadUncommitted`].
     pub(crate) aborted: Vec<AbortedTransaction>,
+    /// The tombstones that `batches` may lack, if the log has an external cleanup.
+    pub(crate) purges: Purges,
 }
 
 impl Fetched {
@@ -106,6 +108,9 @@ pub(crate) struct Offsets {
     pub(crate) stable_end: u64,
     /// The offset of the record, and its timestamp in milliseconds.
     pub(crate) found: Option<(u64, i64)>,
+    /// As in [`Fetched`].
+    #[serde(default, skip_serializing_if = "Purges::is_none")]
+    pub(crate) purges: Purges,
 }
 
 impl Log {
@@ -139,6 +144,7 @@ impl Log {
                 log_end: self.bounds.visible_end(limits.level),
                 stable_end,
                 aborted: aborted.into_values().collect(),
+                purges: self.allowed_purges(),
             })
         })
     }
@@ -243,6 +249,7 @@ impl Log {
             log_end,
             stable_end,
             found: found.map(|(offset, timestamp)| (offset, timestamp.as_millis())),
+            purges: self.allowed_purges(),
         })
     }
 }

@@ -70,6 +70,7 @@ mod upkeep;
 mod write;
 
 pub(crate) use crate::record::Revision;
+pub(crate) use bounds::{KnownPurges, Purges};
 pub(crate) use fetch::{FetchLimits, Fetched, OffsetQuery, Offsets};
 pub(crate) use producers::ProducerDescription;
 pub(crate) use reader::LogReader;
@@ -714,6 +715,41 @@ impl Log {
         self.bounds.reset(offset, offset, offset);
         // The markers of transactions that were open may lie before the new start.
         producer_state::load(&upkeep)
+    }
+
+    /// Lets compaction remove the tombstones that the other logs do not need any more.
+    pub(crate) fn allow_purges(&self, purges: Purges) {
+        if self.history.allowed.raise(purges) {
+            self.schedule(SYNC_DELAY);
+        }
+    }
+
+    pub(crate) fn allowed_purges(&self) -> Purges {
+        self.history.allowed.get()
+    }
+
+    /// The purges that this log has carried out while it decided by itself.
+    pub(crate) fn own_purges(&self) -> Purges {
+        Purges {
+            count: self.history.purges(),
+            end: self.history.purged_to(),
+        }
+    }
+
+    /// No key has two records before this offset.
+    pub(crate) fn compacted_to(&self) -> Result<u64> {
+        let compacted_to = self.lock_upkeep_for_write()?.state.get().compacted_to;
+        Ok(compacted_to.max(self.bounds.start()))
+    }
+
+    /// The offset before which tombstones are old enough for a purge, if there are such.
+    pub(crate) fn wanted_purge(&self) -> Result<Option<u64>> {
+        let Some(tombstone_age) = self.settings.get().compaction.tombstone_age() else {
+            return Ok(None);
+        };
+        let state = self.lock_upkeep_for_write()?.state.get();
+        let is_due = state.purge_to > 0 && state.tombstone_age(self.time()) > tombstone_age;
+        Ok(is_due.then_some(state.purge_to))
     }
 
     /// Counts a truncation at the present end, because the other log may have had later records. A

@@ -133,6 +133,11 @@ impl LogReader {
             .poll_readable(self.position, self.level, self.isolation, waker)
     }
 
+    /// Lets the next read ignore the purges of this log, because the caller watches for them.
+    pub(crate) fn ignore_purges(&mut self) {
+        self.purges = None;
+    }
+
     /// As [`Log::replaced_to`].
     pub(crate) fn replaced_to(&self) -> u64 {
         self.log.replaced_to()
@@ -346,11 +351,7 @@ impl LogReader {
             return Err(segment.damage(0, offset, message).into());
         }
         if self.purges.is_some_and(|purges| purge > purges) && offset < log.history.purged_to() {
-            bail!(
-                OutOfRange,
-                "offset {offset}: this reader has missed tombstones, which were removed. Read \
-                 again from the start of the log"
-            );
+            return Err(missed_tombstones(offset));
         }
         *purges = self.purges.or(Some(purges_now.max(purge)));
         let frames = Frames::new(segment.position_of(offset)?);
@@ -372,6 +373,15 @@ impl Iterator for LogReader {
         self.has_failed = result.is_err();
         result.transpose()
     }
+}
+
+#[cold]
+pub(crate) fn missed_tombstones(offset: u64) -> Error {
+    error!(
+        OutOfRange,
+        "offset {offset}: this reader has missed tombstones, which were removed. Read again from \
+         the start of the log"
+    )
 }
 
 pub(crate) fn has_failed() -> Error {

@@ -49,8 +49,8 @@ pub(crate) enum Cleanup {
     /// Each log applies its retention, and purges its tombstones.
     #[default]
     Own,
-    /// Other logs have to keep the same records. So a log deletes records only when it is told to,
-    /// and keeps its tombstones.
+    /// Other logs have to keep the same records. So a log removes records and tombstones only when
+    /// it is told to.
     External,
 }
 

@@ -14,6 +14,7 @@ use crate::record::Timestamp;
 use crate::segment::{Mark, Segment, u32_at, u64_at};
 use crate::{ErrorKind, Result};
 use std::sync::Arc;
+use std::time::Duration;
 
 pub(crate) const NAME: &str = "state";
 pub(crate) const COPY_MAGIC: &[u8; 8] = b"annalsta";
@@ -277,6 +278,12 @@ impl State {
         self.truncations += 1;
         self.compacted_to = self.compacted_to.min(end);
         self.purge_to = self.purge_to.min(end);
+    }
+
+    /// For how long the tombstones before `purge_to` have waited, at the time `now` of the log's
+    /// clock.
+    pub(super) fn tombstone_age(&self, now: u32) -> Duration {
+        Duration::from_secs(now.saturating_sub(self.purge_since).into())
     }
 
     /// The count of truncations, and where the last one has cut the log if the program asked for

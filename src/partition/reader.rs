@@ -2,7 +2,7 @@
 
 use super::routed::{AtEnd, REPLICA_LEVEL, Routed};
 use crate::error::unless;
-use crate::log::reader::{Changes, has_failed};
+use crate::log::reader::{Changes, has_failed, missed_tombstones};
 use crate::log::{FetchLimits, Fetched, Log, LogReader, OffsetQuery, Offsets, Revision};
 use crate::receipt::{Durability, Pending, Receipt};
 use crate::record::{BATCH_HEADER_LEN, BatchRef, Isolation, Records, RecordsBuilder};
@@ -63,6 +63,7 @@ impl Reader {
             fetch: None,
             fetch_bytes: FETCH_BYTES,
             replaced_to: 0,
+            purges: None,
             has_failed: false,
         })))
     }
@@ -155,6 +156,7 @@ impl Reader {
             Source::Log(reader) => reader.seek(position),
             Source::Routed(reader) => {
                 reader.move_to(position);
+                reader.purges = None;
                 reader.has_failed = false;
             }
         }
@@ -250,12 +252,11 @@ impl Reader {
         }
     }
 
-    /// As [`LogReader::revision_at`]. Replicas are neither truncated nor purged, so a routed
-    /// partition has only one revision.
+    /// As [`LogReader::revision_at`].
     pub(crate) fn revision_at(&self, offset: u64) -> Revision {
         match &self.0 {
             Source::Log(reader) => reader.revision_at(offset),
-            Source::Routed(_) => Revision::default(),
+            Source::Routed(reader) => reader.revision_at(offset),
         }
     }
 
@@ -263,7 +264,11 @@ impl Reader {
     pub(crate) fn resume(&mut self, revision: Revision) -> Option<u64> {
         match &mut self.0 {
             Source::Log(reader) => reader.resume(revision),
-            Source::Routed(_) => None,
+            Source::Routed(reader) => {
+                reader.purges = (reader.position > 0).then_some(revision.purges);
+                // Replicas are never truncated.
+                None
+            }
         }
     }
 
@@ -272,7 +277,10 @@ impl Reader {
     pub(crate) fn has_missed_any(&self) -> bool {
         match &self.0 {
             Source::Log(reader) => reader.has_missed_any(),
-            Source::Routed(reader) => reader.position < reader.partition.known().start,
+            Source::Routed(reader) => {
+                reader.position < reader.partition.known().start
+                    || reader.misses_tombstones(reader.position)
+            }
         }
     }
 
@@ -303,8 +311,8 @@ debug!(Reader, |reader| position: reader.next_offset());
 /// Reads a routed partition: from the replica in this process whenever that has the next record,
 /// and otherwise from the leader.
 ///
-/// The source can change at any offset, also in a compacted log. No tombstone is missed by that,
-/// because no replica removes tombstones.
+/// The source can change at any offset, also in a compacted log. So the reader does not ask which
+/// tombstones one replica has removed, but which ones any replica may remove.
 struct RoutedReader {
     partition: Arc<Routed>,
     /// The offset that is read next.
@@ -320,6 +328,8 @@ struct RoutedReader {
     /// See [`Reader::replaced_to`]. Each replica compacts at its own pace, so this is the highest
     /// offset of all that were read.
     replaced_to: u64,
+    /// The count of purges when the first record was returned.
+    purges: Option<u32>,
     has_failed: bool,
 }
 
@@ -342,6 +352,26 @@ impl RoutedReader {
         }
     }
 
+    /// Whether a tombstone at `offset` or later may be gone, whose value this reader has returned.
+    fn misses_tombstones(&self, offset: u64) -> bool {
+        let purges = self.partition.purges.get();
+        self.purges.is_some_and(|seen| seen < purges.count) && offset < purges.end
+    }
+
+    fn revision_at(&self, offset: u64) -> Revision {
+        self.partition.known();
+        let seen = self.purges.unwrap_or(0);
+        let purges = if self.misses_tombstones(offset) {
+            seen
+        } else {
+            seen.max(self.partition.purges.get().count)
+        };
+        Revision {
+            truncations: 0,
+            purges,
+        }
+    }
+
     fn next(&mut self) -> Option<Result<Records>> {
         if self.has_failed {
             return None;
@@ -356,6 +386,7 @@ impl RoutedReader {
     fn read(&mut self, at_end: AtEnd) -> Result<Option<Records>> {
         let partition = self.partition.clone();
         loop {
+            let from = self.position;
             let step = partition.with_replica(|log| self.read_replica(log))?;
             let step = match step {
                 Some(Step::Fetch) | None if self.position < self.until => {
@@ -363,9 +394,17 @@ impl RoutedReader {
                 }
                 step => step.unwrap_or(Step::End),
             };
+            // Checked after the read, which has noted all purges that its source may have begun.
+            if self.position != from && self.misses_tombstones(from) {
+                self.move_to(from);
+                return Err(missed_tombstones(from));
+            }
             match step {
                 Step::Records(records) if records.is_empty() => {}
-                Step::Records(records) => return Ok(Some(records)),
+                Step::Records(records) => {
+                    self.purges.get_or_insert(partition.purges.get().count);
+                    return Ok(Some(records));
+                }
                 Step::End | Step::Fetch => return Ok(None),
             }
         }
@@ -390,7 +429,9 @@ impl RoutedReader {
                 .level(REPLICA_LEVEL)
                 .isolation(self.isolation)
         });
+        reader.ignore_purges();
         let records = reader.next_before(self.until)?;
+        self.partition.purges.raise(log.allowed_purges());
         let has_moved = self.position != reader.next_offset();
         self.position = reader.next_offset();
         self.replaced_to = self.replaced_to.max(reader.replaced_to());

@@ -11,7 +11,8 @@
 
 use crate::health::{Activity, Health, Monitor};
 use crate::log::{
-    FetchLimits, Fetched, LiveSettings, Log, OffsetQuery, Offsets, Shared, UnreportedErrors,
+    FetchLimits, Fetched, KnownPurges, LiveSettings, Log, OffsetQuery, Offsets, Shared,
+    UnreportedErrors,
 };
 use crate::receipt::{Durability, FirstError, Pending, Receipt};
 use crate::record::{Batch, Compression, Condition, Isolation, SealedBatch, TopicPartition};
@@ -106,6 +107,8 @@ pub(crate) struct Routed {
     end: AtomicU64,
     /// The highest last stable offset that any replica or response has shown.
     stable_end: AtomicU64,
+    /// The latest purges of tombstones that any replica or response has shown.
+    pub(super) purges: KnownPurges,
     /// Without a replica: the fetch that wakes the callers of [`Routed::poll_readable`].
     /// There is one for each [`Isolation`].
     watch: Mutex<[Option<Receipt<Fetched>>; 2]>,
@@ -128,6 +131,7 @@ impl Routed {
             start: AtomicU64::new(0),
             end: AtomicU64::new(0),
             stable_end: AtomicU64::new(0),
+            purges: KnownPurges::default(),
             watch: Mutex::default(),
             route,
             id,
@@ -251,6 +255,11 @@ impl Routed {
         self.stable_end.fetch_max(stable_end, Ordering::AcqRel);
     }
 
+    fn note_offsets(&self, offsets: &Offsets) {
+        self.note_bounds(offsets.log_start..offsets.log_end, offsets.stable_end);
+        self.purges.raise(offsets.purges);
+    }
+
     /// The end of the records that a reader may get, as far as it was noted.
     pub(super) fn readable_end(&self, isolation: Isolation) -> u64 {
         match isolation {
@@ -326,7 +335,7 @@ impl Routed {
             Duration::ZERO
         };
         let offsets = query?.wait_timeout(timeout).ok()??;
-        self.note_bounds(offsets.log_start..offsets.log_end, offsets.stable_end);
+        self.note_offsets(&offsets);
         Some(offsets)
     }
 
@@ -337,7 +346,7 @@ impl Routed {
         }
         let partition = self.clone();
         and_then(self.route.offsets(query), move |offsets| {
-            partition.note_bounds(offsets.log_start..offsets.log_end, offsets.stable_end);
+            partition.note_offsets(&offsets);
             Ok(offsets)
         })
     }
@@ -382,6 +391,7 @@ impl Routed {
         if let Some(log) = &replica {
             let stable_end = log.bounds.stable_end(REPLICA_LEVEL);
             self.note_bounds(log.bounds.start()..log.bounds.end(), stable_end);
+            self.purges.raise(log.allowed_purges());
         }
         Ok(replica)
     }
@@ -477,6 +487,7 @@ impl Routed {
 
     fn within_log(&self, from: u64, fetched: Fetched) -> Result<Fetched> {
         self.note_bounds(fetched.log_start..fetched.log_end, fetched.stable_end);
+        self.purges.raise(fetched.purges);
         fetched.ensure_within(from, fetched.log_end)?;
         Ok(fetched)
     }

@@ -1,5 +1,6 @@
 //! Clusters: threads of one process, and processes that are killed, paused and cut off.
 
+mod cleanup;
 mod detach;
 mod golden;
 #[path = "../support/history.rs"]

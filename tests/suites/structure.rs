@@ -50,6 +50,7 @@ const CLUSTER_MODULES: &[&str] = &[
     "bootstrap",
     "replicas",
     "controller",
+    "tombstones",
     "reads",
     "router",
     "shards",

@@ -85,6 +85,7 @@ pub(crate) fn initial_state(broker: &Broker, shard: u32) -> Result<State> {
                 end,
                 last_batch,
                 producers: log.0.producer_state.producers(),
+                purges: log.0.own_purges(),
             };
             state.shard.logs.insert((id, partition), row);
             // Joining brokers get these topics with the first snapshot of the catalog.
@@ -377,6 +378,18 @@ impl StateMachine {
                 })?;
                 return Ok(());
             }
+            Command::PurgeTombstones {
+                topic_id,
+                partition,
+                ..
+            } => {
+                let key = (*topic_id, *partition);
+                let purges = state.shard.logs.get(&key).map(|row| row.purges);
+                metadata.with_partition(broker, key, |log| {
+                    log.0.allow_purges(purges.unwrap_or_default());
+                    Ok(())
+                })?;
+            }
             Command::CreateTopic { name, settings } => {
                 let (id, options) = parse_settings(settings)?;
                 metadata.note_change(index);
@@ -534,7 +547,8 @@ impl StateMachine {
         }
     }
 
-    /// Checks that each partition of `state` has the last batch that the state names.
+    /// Checks that each partition of `state` has the last batch that the state names, and tells it
+    /// which tombstones it may remove.
     fn ensure_logs_match(&self, state: &State) -> Result<()> {
         let broker = self.broker.upgrade()?;
         for (key, row) in &state.shard.logs {
@@ -542,6 +556,7 @@ impl StateMachine {
                 if log.log_end_offset() < row.end {
                     return Err(other_end(log, row.end));
                 }
+                log.0.allow_purges(row.purges);
                 let mut last_batch = row.last_batch.iter();
                 last_batch.try_for_each(|batch| log.ensure_same_batch(batch))
             });

@@ -199,6 +199,11 @@ impl State {
                 partition,
                 before,
             } => shard.forget_producers((*topic_id, *partition), *before),
+            Command::PurgeTombstones {
+                topic_id,
+                partition,
+                before,
+            } => shard.purge_tombstones((*topic_id, *partition), *before),
             Command::ForgetTopic { topic_id } => shard.forget_topic(*topic_id),
             Command::CreateTopic { name, settings } => catalog.create_topic(name, settings)?,
             Command::AlterTopic {

@@ -3,6 +3,7 @@
 use crate::Result;
 use crate::cluster::command::Outcome;
 use crate::cluster::replica_log::BatchSummary;
+use crate::log::Purges;
 use crate::log::producers::{Admission, Producers};
 use crate::record::BatchRef;
 use crate::replication::Command;
@@ -31,6 +32,8 @@ pub(crate) struct PartitionState {
     /// this state, and would take each batch that is applied again for a duplicate.
     #[serde(default, skip_serializing_if = "Producers::is_empty")]
     pub(crate) producers: Producers,
+    #[serde(default, skip_serializing_if = "Purges::is_none")]
+    pub(crate) purges: Purges,
 }
 
 impl ShardState {
@@ -98,6 +101,16 @@ impl ShardState {
     pub(super) fn forget_producers(&mut self, key: (u128, u32), before: u64) {
         if let Some(log) = self.logs.get_mut(&key) {
             log.producers.forget_before(before);
+        }
+    }
+
+    pub(super) fn purge_tombstones(&mut self, key: (u128, u32), before: u64) {
+        if let Some(log) = self.logs.get_mut(&key)
+            && log.purges.end < before
+            && before <= log.end
+        {
+            log.purges.count = log.purges.count.saturating_add(1);
+            log.purges.end = before;
         }
     }
 

@@ -1,0 +1,110 @@
+//! Decides when the replicas of a partition may remove its tombstones.
+//!
+//! A replica that is far behind copies records from the leader's log. If a tombstone were gone
+//! there, the replica would keep the deleted value for ever. So the leader asks all members how far
+//! they have compacted, and proposes a purge only up to the lowest of these offsets. Then no replica
+//! and no new reader can meet a value that one of these tombstones deletes.
+
+use crate::Result;
+use crate::cluster::context::Context;
+use crate::cluster::message::Request;
+use crate::cluster::rpc::REQUEST_TIMEOUT;
+use crate::cluster::shard::{Shard, is_alive};
+use crate::cluster::transport::Lane;
+use crate::cluster::types::{PURGES_LEVEL, on_disk};
+use crate::replication::{Command, Detached};
+use std::sync::Arc;
+
+/// A partition whose tombstones are old enough.
+struct Candidate {
+    key: (u128, u32),
+    /// The tombstones before this offset may be removed already.
+    allowed: u64,
+    /// The offset up to which the purge can go, as far as is known.
+    before: u64,
+}
+
+/// Proposes the purges that are due in a shard which this broker leads.
+pub(crate) async fn purge_tombstones(context: &Arc<Context>, shard: &Shard) -> Result<()> {
+    if context.metadata.placement().level < PURGES_LEVEL {
+        return Ok(());
+    }
+    let (own, number) = (context.clone(), shard.number);
+    let mut candidates = on_disk(move || find_candidates(&own, number)).await?;
+    if candidates.is_empty() {
+        return Ok(());
+    }
+    let keys = candidates.iter().map(|it| it.key).collect();
+    let (request, metrics) = (Request::Compacted(number, keys), shard.metrics());
+    let others = metrics.membership_config.nodes();
+    for (node, member) in others.filter(|(node, _)| **node != shard.id) {
+        let response = async {
+            if !is_alive(&metrics, *node) {
+                return None;
+            }
+            let rpc = &context.rpc;
+            let call =
+                rpc.call::<Vec<u64>>(&member.address, Lane::Control, &request, REQUEST_TIMEOUT);
+            call.await.ok().filter(|it| it.len() == candidates.len())
+        };
+        // A replica that does not respond is reported elsewhere.
+        let Some(offsets) = response.await else {
+            return Ok(());
+        };
+        for (candidate, compacted_to) in candidates.iter_mut().zip(offsets) {
+            candidate.before = candidate.before.min(compacted_to);
+        }
+    }
+    for Candidate {
+        key,
+        allowed,
+        before,
+    } in candidates
+    {
+        if before > allowed {
+            let command = Command::PurgeTombstones {
+                topic_id: key.0,
+                partition: key.1,
+                before,
+            };
+            context
+                .proposals(number)
+                .submit(command, Arc::new(Detached))?;
+        }
+    }
+    Ok(())
+}
+
+fn find_candidates(context: &Context, shard: u32) -> Result<Vec<Candidate>> {
+    let (broker, metadata) = (context.broker.upgrade()?, &context.metadata);
+    let mut candidates = Vec::new();
+    for key in metadata.partitions_of(shard) {
+        let found = metadata.with_partition(&broker, key, |log| {
+            Ok((log.0.allowed_purges().end, log.0.wanted_purge()?))
+        });
+        // A damaged partition must not hold up the others. Its own health shows the error.
+        if let Ok(Some((allowed, Some(before)))) = found
+            && before > allowed
+        {
+            candidates.push(Candidate {
+                key,
+                allowed,
+                before,
+            });
+        }
+    }
+    Ok(candidates)
+}
+
+/// Up to which offsets this broker has compacted some partitions. 0 stands for unknown.
+pub(crate) async fn compacted_offsets(
+    context: &Context,
+    keys: Vec<(u128, u32)>,
+) -> Result<Vec<u64>> {
+    let (broker, metadata) = (context.broker.upgrade()?, context.metadata.clone());
+    let compacted_to = move |key| {
+        let found = metadata.with_partition(&broker, key, |log| log.0.compacted_to());
+        found.ok().flatten().unwrap_or(0)
+    };
+    Ok(on_disk(move || keys.into_iter().map(compacted_to).collect()).await)
+}

@@ -1,0 +1,74 @@
+//! How the replicas remove records together.
+
+use crate::detach::kill;
+use crate::threads::{open, three, wait_for};
+use annals::{Broker, Compaction, ErrorKind, Record, Result, Table, TopicOptions};
+use std::thread;
+use std::time::Duration;
+
+/// The keys of all records that a broker has in `prices`, with a `-` for a tombstone.
+fn keys(broker: &Broker) -> Result<Vec<String>> {
+    let mut keys = Vec::new();
+    for records in broker.topic("prices")?.partition(0)?.read(0) {
+        for record in &records? {
+            let sign = if record.is_tombstone() { "-" } else { "" };
+            keys.push(format!("{sign}{}", record.key().unwrap().escape_ascii()));
+        }
+    }
+    Ok(keys)
+}
+
+#[test]
+fn tombstones_are_removed_when_all_replicas_have_them() -> Result<()> {
+    let (network, mut servers) = three();
+    let options = TopicOptions::new().compaction(Compaction::ByKey(Duration::from_secs(1)));
+    let broker = servers[0].broker.clone();
+    let prices = broker.create_topic("prices", options)?;
+    let log = prices.partition(0)?;
+    for key in ["apple", "pear"] {
+        log.append([Record::new("1").key(key)]).wait()?;
+    }
+    let mut table = Table::open(&prices)?;
+    let mut slow = log.read(0).until(1);
+    assert_eq!(slow.next().unwrap()?.len(), 1);
+
+    let away = kill(servers.remove(2));
+    log.append([Record::tombstone().key("apple")]).wait()?;
+    log.append([Record::new("2").key("plum")]).wait()?;
+    let compact = |broker: &Broker| {
+        let log = wait_for("topic", || broker.topic("prices").ok()).partition(0)?;
+        wait_for("copy", || {
+            (log.stats().ok()?.log_end_offset == 4).then_some(())
+        });
+        log.compact()
+    };
+    servers.iter().try_for_each(|it| compact(&it.broker))?;
+    // The leader looks for old tombstones every five seconds.
+    thread::sleep(Duration::from_secs(8));
+    assert_eq!(keys(&broker)?, ["pear", "-apple", "plum"]);
+
+    servers.push(open(&network, 3, away));
+    compact(&servers[2].broker)?;
+    for server in &servers {
+        wait_for("purge", || {
+            (keys(&server.broker).ok()? == ["pear", "plum"]).then_some(())
+        });
+    }
+    let error = slow.until(u64::MAX).next().unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::OutOfRange);
+    table.update()?;
+    assert_eq!((table.latest("apple"), table.len()), (None, 2));
+
+    // An offset that is committed now stays valid on another broker.
+    broker.reset_group_offsets("shop", [(("prices", 0), 2)])?;
+    let other = &servers[1].broker;
+    wait_for("commit", || other.describe_group("shop").ok());
+    let mut consumer = other
+        .consumer()
+        .group("shop")
+        .assign([("prices", 0)])
+        .build()?;
+    let records = consumer.poll(Duration::from_secs(30))?;
+    assert_eq!(records.first().unwrap().key(), Some(&b"plum"[..]));
+    Ok(())
+}
