@@ -17,7 +17,7 @@ struct TopicView {
     name: String,
     internal: bool,
     settings: Option<FlatOptions>,
-    /// Excludes the partitions that only other brokers of a cluster have.
+    /// Excludes the partitions that only other brokers have, if this process only reads.
     partitions: Vec<PartitionView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
@@ -40,6 +40,12 @@ enum StatsView {
         log_end_offset: u64,
         segment_count: usize,
         disk_bytes: u64,
+    },
+    /// Only other brokers have a replica, and the offsets are from the leader.
+    Elsewhere {
+        log_start_offset: u64,
+        durable_offset: u64,
+        log_end_offset: u64,
     },
     Unreadable {
         error: String,
@@ -165,7 +171,7 @@ impl TopicView {
                 internal: topic.is_internal(),
                 name,
                 settings: Some(FlatOptions::effective(topic.options())),
-                partitions: partitions(&topic).map(PartitionView::new).collect(),
+                partitions: PartitionView::all(&topic),
                 error: None,
             },
             Err(error) => Self {
@@ -180,6 +186,41 @@ impl TopicView {
 }
 
 impl PartitionView {
+    fn all(topic: &Topic) -> Vec<Self> {
+        let mut views: Vec<_> = partitions(topic).map(Self::new).collect();
+        let numbers = 0..topic.partition_count();
+        let is_listed = |number: &u32| {
+            views
+                .binary_search_by_key(number, |it| it.partition)
+                .is_ok()
+        };
+        let others = numbers.filter(|number| !is_listed(number));
+        let others: Vec<_> = others
+            .flat_map(|number| topic.open_partition(number))
+            .collect();
+        let asked = Partition::ask_leaders(&others);
+        for log in others {
+            let offsets = log.known_offsets();
+            let stats = match &asked {
+                Ok(()) => StatsView::Elsewhere {
+                    log_start_offset: offsets.start,
+                    durable_offset: offsets.end,
+                    log_end_offset: offsets.end,
+                },
+                Err(error) => StatsView::Unreadable {
+                    error: error.to_string(),
+                },
+            };
+            views.push(Self {
+                partition: log.id().partition,
+                stats,
+                health: Some(log.health().into()),
+            });
+        }
+        views.sort_by_key(|view| view.partition);
+        views
+    }
+
     fn new((partition, log): (u32, Result<Partition>)) -> Self {
         let health = partition_health(&log).map(HealthView::from);
         let stats = match log.and_then(|log| log.stats()) {

@@ -502,3 +502,44 @@ fn a_scan_returns_the_records_up_to_damage_and_reports_it() {
     // The index leads a reader through the damage to the rest of that segment.
     assert!((285..300).contains(&found), "{found}");
 }
+
+#[cfg(feature = "cluster")]
+#[test]
+fn a_broker_of_a_cluster_also_shows_the_partitions_of_the_others() -> annals::Result<()> {
+    use annals::cluster::{Cluster, MemoryNetwork};
+    let network = MemoryNetwork::new();
+    let mut brokers = Vec::new();
+    // The fourth broker gets replicas of only two of the three shards.
+    for number in 1..=4 {
+        let address = number.to_string();
+        let cluster = Cluster::new(number, &address, network.transport(&address)).peers(["1"]);
+        brokers.push(
+            annals::Broker::options()
+                .cluster(cluster)
+                .open_in_memory()?,
+        );
+    }
+    let broker = &brokers[3];
+    let orders = broker.create_topic("orders", annals::TopicOptions::new().partitions(3))?;
+    for number in 0..3 {
+        orders
+            .partition(number)?
+            .append([annals::Record::new("42")])
+            .wait()?;
+    }
+    broker.reset_group_offsets("billing", [(("orders", 0), 0)])?;
+
+    let address = crate::serve(broker);
+    let topics = crate::json(address, "/topics");
+    let partitions = topics[0]["partitions"].as_array().unwrap();
+    assert_eq!(partitions.len(), 3);
+    assert!(partitions.iter().all(|it| it["log_end_offset"] == 1));
+    assert!(partitions.iter().any(|it| it["segment_count"].is_null()));
+    let records = crate::json(address, "/records?topic=orders");
+    assert_eq!(records.as_array().unwrap().len(), 3);
+    assert_eq!(
+        crate::json(address, "/groups")[0]["partitions"][0]["lag"],
+        1
+    );
+    Ok(())
+}

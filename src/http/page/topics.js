@@ -96,7 +96,8 @@ function partitionsTab(topic) {
   const health = (cell) => (it) => (it.health ? cell(it.health) : unknown(it.error ?? READ_ONLY));
   const browse = ({ partition }) =>
     h("a", { href: link({ topic: topic.name, partition }) }, partition);
-  const elsewhere = topic.settings.partitions - topic.partitions.length;
+  const here = topic.partitions.filter((it) => it.error || it.segment_count != null);
+  const elsewhere = topic.settings.partitions - here.length;
   return h("section.card", { key: "partitions" },
     elsewhere > 0 && h("p.notice", null,
       `Only other brokers have ${formatCount(elsewhere, "partition")} of this topic.`),
