@@ -123,6 +123,10 @@ impl BrokerOptions {
         /// oldest file cannot be deleted, that of another partition is deleted. After the `Broker`
         /// is dropped, all files still count, but only partitions in use delete any.
         ///
+        /// In a cluster, each broker limits its own replicas, and the Raft logs do not count. What
+        /// one broker deletes is deleted in all replicas. It begins at 7/8 of the limit, because the
+        /// records that are on their way can exceed it for a moment.
+        ///
         #[doc = setter_example!()]
         /// let broker = Broker::options().disk_bytes_max(100_000).open_in_memory()?;
         /// let log = broker.create_topic("videos", TopicOptions::new())?.partition(0)?;
@@ -238,7 +242,6 @@ impl BrokerOptions {
     /// # Errors
     /// As for [`Broker::open`].
     pub fn open(self, path: impl AsRef<Path>) -> Result<Broker> {
-        self.check()?;
         let directory = RealDirectory::create(path)?.write_mode(self.shared.write_mode);
         self.open_in(Arc::new(directory))
     }
@@ -255,7 +258,6 @@ impl BrokerOptions {
     /// # Errors
     /// As for [`Broker::open`].
     pub fn open_in(self, directory: Arc<dyn Directory>) -> Result<Broker> {
-        self.check()?;
         refuse_others(&*directory)?;
         self.check_peers(&*directory)?;
         let lock = schedule::lock(&*directory, self.shared.maintenance)?;

@@ -1,6 +1,8 @@
 //! The directory of a broker in a cluster: who may open it, and how the catalog changes its topics.
 
 use super::*;
+#[cfg(feature = "cluster")]
+use crate::log::{Log, shared::SpaceAdvice};
 use crate::replication::shard_of;
 #[cfg(feature = "cluster")]
 use crate::replication::{Replication, diverged};
@@ -19,17 +21,6 @@ pub(crate) trait Peers: fmt::Debug + Send + Sync {
 }
 
 impl BrokerOptions {
-    /// Fails if an option does not work in a cluster.
-    pub(super) fn check(&self) -> Result<()> {
-        if self.peers.is_some() && self.shared.limits.disk_bytes_max < u64::MAX {
-            bail!(
-                InvalidInput,
-                "`disk_bytes_max` and `cluster` exclude each other: all brokers have to delete the same records"
-            );
-        }
-        Ok(())
-    }
-
     /// Fails if the directory belongs to a broker of a cluster, and this one would be alone.
     pub(super) fn check_peers(&self, directory: &dyn Directory) -> Result<()> {
         if self.peers.is_none() && cluster_directory(directory)?.is_some() {
@@ -186,6 +177,14 @@ impl Broker {
             self.connect_topic(&topic);
         }
         Ok(())
+    }
+
+    /// As [`Shared::advise_on_space`].
+    pub(crate) fn advise_on_space<T>(
+        &self,
+        owner: impl Fn(&Arc<Log>) -> Option<T>,
+    ) -> SpaceAdvice<T> {
+        self.inner.shared.advise_on_space(owner)
     }
 
     pub(crate) fn groups_here(&self) -> &Arc<Groups> {

@@ -3,6 +3,7 @@
 
 use crate::Result;
 use crate::broker::{Alteration, Backend, Broker, Leaders};
+use crate::cluster::disk_limit::ensure_below_limit;
 use crate::cluster::message::{Query, ReadRequest, ReadResponse};
 use crate::cluster::node::Node;
 use crate::cluster::replicas::poisoned;
@@ -232,6 +233,11 @@ impl Route for ShardRoute {
                 Unsupported,
                 "stream processes need level {PROCESSES_LEVEL} of the cluster: upgrade all brokers"
             );
+        }
+        // A marker is small, and ends a transaction that would keep records from being deleted.
+        if !batch.batch().is_control() {
+            let node = node(&self.node)?;
+            ensure_below_limit(&node.context, &node.shards, self.shard)?;
         }
         let command = Command::Append {
             topic_id: self.topic_id,

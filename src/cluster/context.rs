@@ -17,6 +17,7 @@ use openraft::async_runtime::watch::{WatchReceiver, WatchSender};
 use openraft::type_config::TypeConfigExt;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 /// The pause before a request is retried.
@@ -76,6 +77,8 @@ pub(crate) struct Context {
     pub(crate) tasks: Arc<Tasks>,
     pub(crate) broker: WeakBroker,
     pub(crate) metadata: Arc<Metadata>,
+    /// The partitions have reached `disk_bytes_max`, and no retention permits a deletion.
+    pub(crate) is_at_disk_limit: AtomicBool,
     /// Indexed by the number of the shard.
     proposal_queues: Vec<Arc<ProposalQueue>>,
     /// Becomes true when the node has to stop.
@@ -106,6 +109,7 @@ impl Context {
             options,
             broker: broker.downgrade(),
             metadata,
+            is_at_disk_limit: AtomicBool::new(false),
             proposal_queues,
             stop: Types::watch_channel(false).0,
         })

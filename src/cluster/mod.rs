@@ -13,6 +13,7 @@
 //     bootstrap     founds or joins a cluster
 //     replicas      opens, verifies and deletes the replicas on this broker
 //     controller    placement, removal of brokers, timers
+//     disk_limit    keeps the partitions within `disk_bytes_max`
 //     tombstones    lets the replicas remove the tombstones that none of them needs
 //     reads         fetches and offsets at the leader, for brokers without the records
 //     router        finds leaders, and sends proposals to them
@@ -44,6 +45,7 @@ mod context;
 mod controller;
 mod description;
 mod detach;
+mod disk_limit;
 mod events;
 mod message;
 mod metadata;
@@ -394,7 +396,7 @@ impl BrokerOptions {
     /// # Errors
     /// Opening the broker then also fails with:
     /// - `Unavailable`: the [`open_timeout`](Cluster::open_timeout) is over.
-    /// - `InvalidInput`: the `Cluster` was used before, or `disk_bytes_max` is set.
+    /// - `InvalidInput`: the `Cluster` was used before.
     /// - `Conflict`: the peers or the name belong to another cluster than the directory, the
     ///   directory is an old copy, or another broker has this number.
     /// - `Unsupported`: the [level](ClusterDescription::level) of the cluster needs a later version.

@@ -6,6 +6,7 @@ use crate::cluster::catch_up::read_records;
 use crate::cluster::codec::Mirrored;
 use crate::cluster::context::{Context, NodeOptions, RETRY_PAUSE};
 use crate::cluster::controller::Controller;
+use crate::cluster::disk_limit::enforce_disk_limit;
 use crate::cluster::message::Request;
 use crate::cluster::raft::hard_state::HardStateFile;
 use crate::cluster::reads::Reads;
@@ -187,6 +188,10 @@ impl Node {
             self.shards.ensure_running()?;
         }
         self.context.spawn(self.replicas.clone().maintain());
+        if self.context.broker.upgrade()?.disk_bytes_max() < u64::MAX {
+            let (context, shards) = (self.context.clone(), self.shards.clone());
+            self.context.spawn(enforce_disk_limit(context, shards));
+        }
         Ok(())
     }
 

@@ -145,6 +145,11 @@ impl SpaceBudget {
         !self.is_limited() || self.taken.fetch_update(Relaxed, Relaxed, add).is_ok()
     }
 
+    /// Whether the files have reached the limit.
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.taken() >= self.bytes_max
+    }
+
     /// Counts space that a file has taken already.
     pub(super) fn add(&self, bytes: u64) {
         self.taken.fetch_add(bytes, Relaxed);

@@ -61,7 +61,7 @@ mod reserve;
 pub(crate) mod retention;
 mod segments;
 mod settings;
-mod shared;
+pub(crate) mod shared;
 pub(crate) mod state;
 mod sync;
 mod transactions;

@@ -4,8 +4,8 @@
 
 use crate::disk::{LARGE_PAGE, SMALL_PAGE, Window};
 use crate::error::unless;
-use crate::log::Log;
 use crate::log::budget::FileBudget;
+use crate::log::{Cleanup, Log};
 use crate::segment::Segment;
 use crate::{ErrorKind, Result};
 use std::sync::Arc;
@@ -138,7 +138,10 @@ impl Preallocator {
             reserved = aligned.max(needed).next_multiple_of(PAGE_LEN);
         }
         let growth = u64::from(reserved - self.reserved);
-        if !log.shared.space.try_acquire(growth) {
+        if log.shared.cleanup == Cleanup::External {
+            // The batch is stored elsewhere already, so it cannot be refused.
+            log.shared.space.add(growth);
+        } else if !log.shared.space.try_acquire(growth) {
             return Ok(Growth::OverBudget(growth));
         }
         if unless(

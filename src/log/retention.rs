@@ -121,7 +121,7 @@ pub(super) struct Evictable {
     /// The age of its last record, in seconds.
     pub(super) age: u32,
     /// The offset after its last record.
-    end: u64,
+    pub(super) end: u64,
 }
 
 /// The segment that this log can give up for the disk limit, if there is one.

@@ -54,6 +54,19 @@ pub(crate) enum Cleanup {
     External,
 }
 
+/// What an external cleanup has to do about `disk_bytes_max`.
+pub(crate) enum SpaceAdvice<T> {
+    Fits,
+    /// The limit is near. These are the oldest records that may be deleted.
+    Delete {
+        owner: T,
+        partition: u32,
+        before: u64,
+    },
+    /// The limit is reached, and no retention permits a deletion.
+    Full,
+}
+
 impl Default for Limits {
     fn default() -> Self {
         // The other half of what the process may open is for readers, for work in progress, and for
@@ -309,6 +322,37 @@ impl Shared {
             "{taken} bytes are taken, disk_bytes_max is {bytes_max}, and the retention permits no \
              deletion"
         ))
+    }
+
+    /// Like [`Shared::free_space`], but leaves the deletion to an external cleanup. It is advised at
+    /// 7/8 of the limit, because appends go on meanwhile. Only logs with an `owner` are considered.
+    pub(crate) fn advise_on_space<T>(
+        &self,
+        owner: impl Fn(&Arc<Log>) -> Option<T>,
+    ) -> SpaceAdvice<T> {
+        if !self.space.is_nearly_exhausted() {
+            return SpaceAdvice::Fits;
+        }
+        let _freeing = self.freeing.lock();
+        let logs = self.logs();
+        self.space
+            .correct(|| logs.iter().map(|log| log.settled_disk_bytes()).sum());
+        if !self.space.is_nearly_exhausted() {
+            return SpaceAdvice::Fits;
+        }
+        let candidates = logs.iter().filter_map(|log| {
+            let oldest = retention::oldest_evictable(log)?;
+            (oldest.end > log.bounds.start()).then_some((oldest, owner(log)?, log))
+        });
+        match candidates.max_by_key(|(oldest, ..)| oldest.age) {
+            Some((oldest, owner, log)) => SpaceAdvice::Delete {
+                owner,
+                partition: log.id.partition,
+                before: oldest.end,
+            },
+            None if self.space.is_exhausted() => SpaceAdvice::Full,
+            None => SpaceAdvice::Fits,
+        }
     }
 
     /// Deletes the oldest segment of all logs whose retention permits that.

@@ -2,7 +2,8 @@
 
 use crate::detach::kill;
 use crate::threads::{open, three, wait_for};
-use annals::{Broker, Compaction, ErrorKind, Record, Result, Table, TopicOptions};
+use annals::cluster::{Cluster, MemoryNetwork};
+use annals::{Broker, Compaction, ErrorKind, Record, Result, Retention, Table, TopicOptions};
 use std::thread;
 use std::time::Duration;
 
@@ -70,5 +71,45 @@ fn tombstones_are_removed_when_all_replicas_have_them() -> Result<()> {
         .build()?;
     let records = consumer.poll(Duration::from_secs(30))?;
     assert_eq!(records.first().unwrap().key(), Some(&b"plum"[..]));
+    Ok(())
+}
+
+#[test]
+fn the_limit_of_one_broker_deletes_old_records_everywhere_and_then_refuses_appends() -> Result<()> {
+    const LIMIT: u64 = 1 << 20;
+    let network = MemoryNetwork::new();
+    let mut brokers = Vec::new();
+    for (number, limit) in (1..).zip([u64::MAX, u64::MAX, LIMIT]) {
+        let address = number.to_string();
+        let cluster = Cluster::new(number, &address, network.transport(&address)).peers(["1"]);
+        let options = Broker::options().cluster(cluster).disk_bytes_max(limit);
+        brokers.push(options.open_in_memory()?);
+    }
+    let (writer, limited) = (&brokers[0], &brokers[2]);
+    let taken = || -> u64 {
+        let stats = limited.stats().unwrap().into_iter();
+        stats.map(|(_, stats)| stats.unwrap().disk_bytes).sum()
+    };
+    let record = [7; 32 << 10];
+
+    let options = TopicOptions::new().retention(Retention::Age(Duration::from_secs(3600)));
+    let events = writer.create_topic("events", options)?.partition(0)?;
+    for _ in 0..100 {
+        events.append([Record::new(&record)]).wait()?;
+    }
+    wait_for("deletion", || {
+        (events.log_start_offset() >= 68 && taken() < LIMIT).then_some(())
+    });
+    assert!(events.log_start_offset() < 100);
+
+    let orders = limited
+        .create_topic("orders", TopicOptions::new())?
+        .partition(0)?;
+    let append = || orders.append([Record::new(&record)]).wait();
+    let error = wait_for("refusal", || append().err());
+    assert_eq!(error.kind(), ErrorKind::NoSpace);
+    assert!(taken() >= LIMIT && orders.log_start_offset() == 0);
+    orders.delete_records(orders.log_end_offset())?;
+    wait_for("room", || append().ok());
     Ok(())
 }

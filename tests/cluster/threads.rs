@@ -1,6 +1,5 @@
 //! Clusters of real threads, in memory and over TCP.
 
-use crate::support::TempDir;
 use annals::cluster::{Cluster, Inbox, Lane, MemoryNetwork, Tls, Transport};
 use annals::disk::{Fault, Operation, SimDisk};
 use annals::{
@@ -1256,25 +1255,6 @@ fn brokers_find_each_other_over_tcp() {
         }
         brokers.iter().for_each(|broker| broker.close().unwrap());
     }
-}
-
-#[test]
-fn a_limit_for_the_disk_is_refused_before_anything_is_created() {
-    let cluster = Cluster::new(1, "1", MemoryNetwork::new().transport("1"));
-    let (options, directory, disk) = (
-        BrokerOptions::new()
-            .cluster(cluster)
-            .disk_bytes_max(1 << 30),
-        TempDir::new(),
-        SimDisk::new(1),
-    );
-    for result in [
-        options.clone().open(directory.join("new")),
-        options.open_in(disk.root()),
-    ] {
-        assert_eq!(result.unwrap_err().kind(), ErrorKind::InvalidInput);
-    }
-    assert!(!directory.join("new").exists());
 }
 
 #[test]

@@ -50,6 +50,7 @@ const CLUSTER_MODULES: &[&str] = &[
     "bootstrap",
     "replicas",
     "controller",
+    "disk_limit",
     "tombstones",
     "reads",
     "router",
