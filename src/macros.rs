@@ -120,6 +120,14 @@ macro_rules! given {
     )};
     (seconds) => { "let second = |second: i64| Timestamp::from_millis(second * 1000);\n" };
     (network) => { "# use annals::cluster::*;\n# let network = MemoryNetwork::new();\n" };
+    (detached) => { concat!(given!(network), given!(disk), "\
+        # let cluster = Cluster::new(1, \"one\", network.transport(\"one\"));\n\
+        # let broker = Broker::options().cluster(cluster).open_in(disk.root())?;\n\
+        # broker.create_topic(\"orders\", TopicOptions::new())?.partition(0)?.append([Record::new(\"42\")]).wait()?;\n\
+        # broker.close()?;\n\
+        // `disk` belongs to a stopped broker of a cluster, which has one record.\n\
+        let report = Cluster::detach_in(disk.root(), &[])?;\n"
+    )};
     (cluster) => { concat!(given!(network), "\
         # let cluster = Cluster::new(1, \"one\", network.transport(\"one\"));\n\
         # let broker = Broker::options().cluster(cluster.clone()).open_in_memory()?;\n\

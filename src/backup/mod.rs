@@ -68,8 +68,7 @@ pub struct BackupReport {
     pub total_bytes: u64,
     /// The bytes that were copied from the broker.
     pub copied_bytes: u64,
-    /// The partitions whose records are not in the backup, because only other brokers of the cluster
-    /// have them.
+    /// The partitions whose records only other brokers of the cluster have.
     pub missing_partitions: Vec<TopicPartition>,
 }
 

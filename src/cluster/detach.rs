@@ -37,43 +37,61 @@ use std::sync::Arc;
 ///
 /// Each partition may lack its last records, and each group its last commits, because the other
 /// brokers could acknowledge them without this one.
+///
+#[doc = example!(detached)]
+/// assert!(report.partitions.iter().all(|partition| partition.has_replica));
+#[doc = example!(end)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DetachReport {
     /// All partitions, in sorted order.
     pub partitions: Vec<DetachedPartition>,
-    /// The number of groups whose offsets were kept. `None`: the directory had no catalog, so all
-    /// commits since the cluster was founded are lost.
+    /// The number of groups whose offsets were kept.
+    ///
+    /// `None`: the directory had no catalog, so all commits in the cluster are lost.
     pub group_count: Option<usize>,
-    /// The committed offsets that were beyond the end of their partitions, and now are at the end.
-    /// The records in between are lost for certain.
+    /// The committed offsets that were beyond the end of their partitions.
+    ///
+    /// They are at the end now. The records in between are lost for certain.
     pub rewound_offsets: Vec<RewoundOffset>,
-    /// Whether the journals had records of topics whose creation has not reached this broker. These
-    /// topics are missing.
+    /// Whether topics are missing, because their creation has not reached this broker.
     pub lacks_topics: bool,
-    /// Whether all partitions and offsets fit together, as in a backup that a running broker has
-    /// made of itself. Otherwise the last transactions may be there only in part, and stream
-    /// processes may repeat or lack their last results.
+    /// Whether all partitions and offsets fit together.
+    ///
+    /// They do in a backup that a running broker has made of itself. Otherwise the last transactions
+    /// may be there only in part, and stream processes may repeat or lack their last results.
     pub is_consistent: bool,
 }
 
 /// A partition in a [`DetachReport`].
+///
+#[doc = example!(detached)]
+/// assert_eq!(report.partitions[0].log_end_offset, 1);
+#[doc = example!(end)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DetachedPartition {
     /// The topic and the number.
     pub partition: TopicPartition,
-    /// Whether a directory had a replica. If not, the partition lacks all or most of its records.
+    /// Whether a directory had a replica.
+    ///
+    /// If not, the partition lacks all or most of its records.
     pub has_replica: bool,
     /// The offset that the next record gets.
     pub log_end_offset: u64,
-    /// The timestamp of the last record, if there is one and it can be read.
+    /// The timestamp of the last record, if that can be read.
     pub last_timestamp: Option<Timestamp>,
     /// The number of transactions that were open here, and had to be aborted.
     pub aborted_count: usize,
 }
 
 /// A committed offset that was moved back to the end of its partition.
+///
+#[doc = example!(detached)]
+/// for lost in &report.rewound_offsets {
+///     println!("{} has lost the offsets {} to {}", lost.partition, lost.to, lost.from);
+/// }
+#[doc = example!(end)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RewoundOffset {

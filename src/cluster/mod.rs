@@ -308,7 +308,7 @@ impl Cluster {
         self.run(async move { node.controller.move_replica(shard, from, to).await })
     }
 
-    /// Turns the directory of a stopped broker, or its backup, into that of a lone broker.
+    /// Turns a stopped broker's directory, or its backup, into a lone broker.
     ///
     /// This is the way back when most brokers are lost for good, and the way from a cluster to one
     /// process. The directory keeps its topics, all records that have reached it, and the offsets
