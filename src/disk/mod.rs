@@ -36,6 +36,20 @@ use std::time::Duration;
 #[doc = example!(end)]
 pub const FILE_LEN_MAX: u64 = 2 << 30;
 
+/// The size of a file system and its free part, from [`Directory::space`].
+///
+#[doc = example!(disk)]
+/// disk.set_budget(1 << 20);
+/// assert_eq!(disk.root().space()?.map(|space| space.total_bytes), Some(1 << 20));
+#[doc = example!(end)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// The bytes that a process without special rights can still use.
+    pub free_bytes: u64,
+    /// The bytes of the whole file system.
+    pub total_bytes: u64,
+}
+
 /// A directory of files and other directories.
 ///
 /// Names are given without a path. Every error names the file or directory. Beside the errors that
@@ -145,6 +159,16 @@ pub trait Directory: fmt::Debug + Send + Sync {
     /// `NotFound` if there is no such directory. After other errors, a part of the content may be
     /// removed.
     fn remove_directory(&self, name: &str) -> Result<()>;
+
+    /// The size of the file system that has this directory, and how much of it is free.
+    ///
+    /// `None` if that cannot be known. A cluster then notices a full disk only when a write fails.
+    ///
+    /// # Errors
+    /// `Io` if the disk fails.
+    fn space(&self) -> Result<Option<DiskSpace>> {
+        Ok(None)
+    }
 
     /// Makes the caller the only writer of this directory and everything in it.
     ///

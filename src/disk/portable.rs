@@ -15,7 +15,7 @@
 //!
 //! A directory with open files cannot be renamed on Windows. Callers have to close them first.
 
-use crate::disk::{Directory, File, Lock};
+use crate::disk::{Directory, DiskSpace, File, Lock};
 use crate::error::unless;
 use crate::{Error, ErrorKind, Result};
 use std::fmt;
@@ -61,6 +61,7 @@ pub(super) trait Native: fmt::Debug + Send + Sync + Sized + 'static {
     fn open_directory(&self, name: &str) -> Result<Self>;
     fn create_directory(&self, name: &str) -> Result<Self>;
     fn remove_directory(&self, name: &str) -> Result<()>;
+    fn space(&self) -> Result<DiskSpace>;
     fn lock(&self) -> Result<Lock>;
 
     /// `None` if the system has the rules of POSIX.
@@ -321,6 +322,10 @@ impl<N: Native> Directory for Portable<N> {
             Self::new(self.native.open_directory(name)?).remove_files()?;
         }
         self.retry(|| self.native.remove_directory(name))
+    }
+
+    fn space(&self) -> Result<Option<DiskSpace>> {
+        self.native.space().map(Some)
     }
 
     fn lock(&self) -> Result<Lock> {

@@ -12,7 +12,7 @@ use unix as system;
 use windows as system;
 
 use crate::disk::portable::{Native, Portable};
-use crate::disk::{Directory, File, LARGE_PAGE, Lock};
+use crate::disk::{Directory, DiskSpace, File, LARGE_PAGE, Lock};
 use crate::{Error, ErrorKind, Result};
 use std::fs;
 use std::io;
@@ -190,6 +190,10 @@ impl Directory for RealDirectory {
 
     fn remove_directory(&self, name: &str) -> Result<()> {
         self.0.remove_directory(name)
+    }
+
+    fn space(&self) -> Result<Option<DiskSpace>> {
+        self.0.space()
     }
 
     fn lock(&self) -> Result<Lock> {

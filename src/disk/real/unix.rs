@@ -2,7 +2,7 @@
 
 use super::{RealFile, WriteMode};
 use crate::disk::portable::{Kind, LOCK_NAME, Native};
-use crate::disk::{File, Lock};
+use crate::disk::{DiskSpace, File, Lock};
 use crate::{Error, ErrorKind, Result};
 use rustix::fs::{AtFlags, Dir, FileType, FlockOperation, Mode, OFlags, Stat, flock};
 use rustix::io::{Errno, retry_on_intr as retry};
@@ -418,6 +418,16 @@ impl Native for SystemDirectory {
             name,
             remove_all(&self.top, self.relative.join(name).as_path()),
         )
+    }
+
+    fn space(&self) -> Result<DiskSpace> {
+        let system = open_directory(&self.top, &self.relative)
+            .and_then(|directory| retry(|| rustix::fs::fstatvfs(&directory)))
+            .map_err(|error| failed(&self.path, error))?;
+        Ok(DiskSpace {
+            free_bytes: system.f_bavail.saturating_mul(system.f_frsize),
+            total_bytes: system.f_blocks.saturating_mul(system.f_frsize),
+        })
     }
 
     fn lock(&self) -> Result<Lock> {

@@ -5,7 +5,7 @@
 
 use super::{RealFile, WriteMode};
 use crate::disk::portable::{Kind, LOCK_NAME, Native, Windows};
-use crate::disk::{File, Lock};
+use crate::disk::{DiskSpace, File, Lock};
 use crate::{Error, ErrorKind, Result};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, OpenOptions};
@@ -22,8 +22,8 @@ use windows_sys::Win32::Foundation::{
 };
 use windows_sys::Win32::Storage::FileSystem::{
     FILE_FLAG_BACKUP_SEMANTICS, FILE_SHARE_READ, FILE_SHARE_WRITE, FILE_STANDARD_INFO,
-    FileStandardInfo, FindClose, FindFirstFileW, GetFileInformationByHandleEx, LockFile,
-    UnlockFile, WIN32_FIND_DATAW,
+    FileStandardInfo, FindClose, FindFirstFileW, GetDiskFreeSpaceExW, GetFileInformationByHandleEx,
+    LockFile, UnlockFile, WIN32_FIND_DATAW,
 };
 
 /// The byte of the lock file that is locked. Nobody else can read a locked byte, so it lies behind
@@ -203,6 +203,29 @@ impl Native for SystemDirectory {
 
     fn remove_directory(&self, name: &str) -> Result<()> {
         self.named(name, fs::remove_dir_all(self.absolute.join(name)))
+    }
+
+    fn space(&self) -> Result<DiskSpace> {
+        // The name of a network share has to end with a backslash.
+        let path = self.absolute.join("");
+        let path: Vec<u16> = path.as_os_str().encode_wide().chain([0]).collect();
+        let (mut free_bytes, mut total_bytes) = (0, 0);
+        // SAFETY: `path` ends with a zero, both numbers can be written, and the last may be null.
+        let has_space = unsafe {
+            GetDiskFreeSpaceExW(
+                path.as_ptr(),
+                &raw mut free_bytes,
+                &raw mut total_bytes,
+                std::ptr::null_mut(),
+            )
+        };
+        if has_space == 0 {
+            return Err(failed(&self.path, io::Error::last_os_error()));
+        }
+        Ok(DiskSpace {
+            free_bytes,
+            total_bytes,
+        })
     }
 
     fn lock(&self) -> Result<Lock> {

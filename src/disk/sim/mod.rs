@@ -3,7 +3,7 @@
 mod windows;
 
 use crate::disk::portable::{Kind, Native, Portable, Windows, visible_name};
-use crate::disk::{Directory, File, Lock};
+use crate::disk::{Directory, DiskSpace, File, Lock};
 use crate::{Error, ErrorKind, Result};
 use fastrand::Rng;
 use parking_lot::{Mutex, MutexGuard};
@@ -1153,6 +1153,14 @@ impl Native for SimDirectory {
         state.directory(&path)?;
         let parent = state.directory(&self.path)?;
         state.remove_all(parent, &path)
+    }
+
+    fn space(&self) -> Result<DiskSpace> {
+        let state = self.disk.state.lock();
+        Ok(DiskSpace {
+            free_bytes: state.budget.saturating_sub(state.used),
+            total_bytes: state.budget,
+        })
     }
 
     fn lock(&self) -> Result<Lock> {
