@@ -27,6 +27,8 @@ mod transactions;
 pub(crate) use backend::Alteration;
 #[cfg(feature = "cluster")]
 pub(crate) use backend::Leadership;
+#[cfg(any(feature = "cluster", feature = "kafka"))]
+pub(crate) use backend::QuorumMember;
 pub(crate) use backend::{Backend, Leaders};
 pub(crate) use groups::{GroupBackend, Membership};
 #[cfg(any(feature = "cluster", feature = "client"))]

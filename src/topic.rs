@@ -14,6 +14,9 @@ pub(crate) mod deletion;
 pub(crate) mod name;
 mod renewal;
 
+#[cfg(feature = "cluster")]
+pub(crate) use renewal::Replacement;
+
 pub(crate) use name::check_name;
 
 use crate::disk::Directory;
@@ -72,6 +75,9 @@ struct Inner {
     /// The logs in the directory, by number, up to the last one that was used. A slot is locked
     /// while its log is opened, so that the others do not wait.
     logs: Mutex<Vec<Arc<Slot>>>,
+    /// The log that is being written to replace one of `logs`. The lock is held while its directory
+    /// is created or removed, and is taken before a slot.
+    replacement: Slot,
     /// Opens the partitions. Without one, each partition is its log in the directory.
     source: OnceLock<Arc<dyn PartitionSource>>,
     /// The routed partitions that were used. They stay the same when their logs are replaced.
@@ -212,6 +218,7 @@ impl Topic {
             partition_count: AtomicU32::new(options.partitions),
             has_synced_names: AtomicBool::new(false),
             logs: Mutex::default(),
+            replacement: Slot::default(),
             source: OnceLock::new(),
             routed: Mutex::default(),
             gone: OnceLock::new(),
@@ -565,6 +572,7 @@ impl Topic {
         // Measured first, because an abandoned log may not find its last files.
         let bytes = self.inner.shared.measure(logs.iter().map(|log| &**log));
         logs.iter().for_each(|log| log.abandon());
+        self.abandon_replacement();
         // Wait for a running change of the settings. It could otherwise write into the next topic
         // with this name.
         let _changing = self.inner.changing.lock();
@@ -595,6 +603,7 @@ impl Topic {
         // Wait for a running change of the settings, because another process may own the directory
         // after the close.
         drop(self.inner.changing.lock());
+        self.abandon_replacement();
         let (closed, open): (Vec<_>, Vec<_>) = logs.iter().partition(|log| log.health.is_closed());
         for log in closed {
             // Another thread may still be closing the log. This waits until that is done.
@@ -606,6 +615,12 @@ impl Topic {
         open.into_iter()
             .map(|log| Partition::local(log.clone()).close_if_open().map(drop))
             .fold(unreported, Result::and)
+    }
+
+    fn abandon_replacement(&self) {
+        if let Some(log) = self.inner.replacement.lock().take() {
+            log.abandon();
+        }
     }
 
     /// Lets all handles fail, because the broker has left its cluster, or because other brokers

@@ -90,6 +90,12 @@ pub(crate) trait Backend: PartitionSource {
         crate::Receipt::done(Ok(()))
     }
 
+    /// The backend as its own type, for modules above it that know more than this trait says.
+    #[cfg(all(feature = "cluster", feature = "http"))]
+    fn as_any(&self) -> Option<&dyn std::any::Any> {
+        None
+    }
+
     /// Waits briefly for the changes that were sent, and disconnects.
     ///
     /// # Errors
@@ -121,6 +127,23 @@ pub(crate) struct Leaders {
     pub(crate) controller_epoch: u32,
     /// By the number of the shard.
     pub(crate) shards: BTreeMap<u32, Leadership>,
+    /// The brokers that have not been heard for some seconds.
+    pub(crate) offline: Vec<u32>,
+    /// The replicas of the catalog.
+    pub(crate) quorum: Vec<QuorumMember>,
+    /// The count of entries that the catalog has committed, if it has a leader.
+    pub(crate) quorum_committed: Option<u64>,
+}
+
+/// The replica of the catalog on one broker.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct QuorumMember {
+    pub(crate) broker: u32,
+    pub(crate) has_vote: bool,
+    /// The count of committed entries that the replica has, if the leader knows it.
+    pub(crate) log_end: Option<u64>,
+    /// How long ago the broker was last heard.
+    pub(crate) silent_for: Option<std::time::Duration>,
 }
 
 /// The leader and the replicas of some partitions.
@@ -132,6 +155,8 @@ pub(crate) struct Leadership {
     pub(crate) epoch: u32,
     /// The numbers of the brokers on which the replicas are placed.
     pub(crate) replicas: Vec<u32>,
+    /// Those of `replicas` that keep up with the leader.
+    pub(crate) in_sync: Vec<u32>,
 }
 
 impl Leaders {
@@ -146,7 +171,8 @@ impl Leaders {
         let controller = self.controller?;
         let mut candidates = std::iter::once(controller)
             .chain(self.shards.values().filter_map(|shard| shard.leader))
-            .chain(self.client_addresses.keys().copied());
+            .chain(self.client_addresses.keys().copied())
+            .filter(|it| !self.offline.contains(it));
         let serving = candidates.find(|it| self.client_addresses.contains_key(it));
         Some(serving.unwrap_or(controller))
     }
@@ -158,6 +184,7 @@ impl Leaders {
                 leader: Some(Self::ALONE),
                 epoch: 0,
                 replicas: vec![Self::ALONE],
+                in_sync: vec![Self::ALONE],
             };
         }
         let shard = self.shards.get(&shard_of(topic_id, partition));
@@ -198,6 +225,14 @@ impl Backend for Local {
             this_broker: Leaders::ALONE,
             brokers: vec![Leaders::ALONE],
             controller: Some(Leaders::ALONE),
+            // There is no catalog, so it has no entries.
+            quorum: vec![QuorumMember {
+                broker: Leaders::ALONE,
+                has_vote: true,
+                log_end: Some(0),
+                silent_for: Some(std::time::Duration::ZERO),
+            }],
+            quorum_committed: Some(0),
             ..Leaders::default()
         })
     }

@@ -187,6 +187,12 @@ impl Broker {
         self.inner.shared.advise_on_space(owner)
     }
 
+    /// The backend, if it has this type.
+    #[cfg(feature = "http")]
+    pub(crate) fn backend_as<T: 'static>(&self) -> Option<&T> {
+        self.backend().as_any()?.downcast_ref()
+    }
+
     pub(crate) fn groups_here(&self) -> &Arc<Groups> {
         &self.inner.groups
     }

@@ -34,6 +34,38 @@ pub(crate) fn node(cell: &NodeCell) -> Result<Arc<Node>> {
     cell.get().and_then(Weak::upgrade).ok_or_else(closed)
 }
 
+/// How the cluster of a broker is, for the console. No method waits for the network or the disk.
+#[cfg(feature = "http")]
+pub(crate) struct Observer(Arc<Node>);
+
+#[cfg(feature = "http")]
+impl Observer {
+    /// `None` if the broker is in no cluster.
+    pub(crate) fn of(broker: &Broker) -> Result<Option<Self>> {
+        let handle = broker.backend_as::<Handle>();
+        handle
+            .map(|handle| node(&handle.node).map(Self))
+            .transpose()
+    }
+
+    pub(crate) fn this_broker(&self) -> u32 {
+        self.0.context.options.member.number
+    }
+
+    pub(crate) fn describe(&self) -> crate::cluster::description::ClusterDescription {
+        self.0.statuses.describe_now()
+    }
+
+    /// Fails if a replica has stopped, so that the broker has to be opened again.
+    pub(crate) fn ensure_running(&self) -> Result<()> {
+        self.0.shards.ensure_running()
+    }
+
+    pub(crate) fn ensure_ready(&self) -> Result<()> {
+        self.0.ensure_ready()
+    }
+}
+
 /// Connects a broker with its node.
 pub(crate) struct Handle {
     node: NodeCell,
@@ -143,7 +175,15 @@ impl Backend for Handle {
     }
 
     fn leaders(&self) -> Result<Leaders> {
-        Ok(node(&self.node)?.router.leaders())
+        let node = node(&self.node)?;
+        let mut leaders = node.router.leaders();
+        node.statuses.complete(&mut leaders);
+        Ok(leaders)
+    }
+
+    #[cfg(feature = "http")]
+    fn as_any(&self) -> Option<&dyn std::any::Any> {
+        Some(self)
     }
 
     #[cfg(feature = "kafka")]
@@ -238,6 +278,7 @@ impl Route for ShardRoute {
         if !batch.batch().is_control() {
             let node = node(&self.node)?;
             ensure_below_limit(&node.context, &node.shards, self.shard)?;
+            node.statuses.ensure_room(self.shard)?;
         }
         let command = Command::Append {
             topic_id: self.topic_id,
@@ -289,6 +330,14 @@ impl Route for ShardRoute {
 
     fn offsets(&self, query: OffsetQuery) -> Receipt<Offsets> {
         self.read(Query::Offsets(query))
+    }
+
+    fn report_damage(&self, error: &crate::Error) {
+        if let Ok(node) = node(&self.node) {
+            node.context
+                .damage
+                .note((self.topic_id, self.partition), error);
+        }
     }
 
     fn is_responsive(&self) -> bool {

@@ -6,16 +6,16 @@ use crate::cluster::context::Context;
 use crate::cluster::message::{Greeting, Request};
 use crate::cluster::raft::hard_state::{HardState, HardStateFile};
 use crate::cluster::raft::state_machine::initial_state;
-use crate::cluster::rpc::REQUEST_TIMEOUT;
 use crate::cluster::shard::Shard;
 use crate::cluster::shards::Shards;
 use crate::cluster::transport::Lane;
-use crate::cluster::types::{ClusterId, LIVENESS_TIMEOUT, Types, ensure_level};
+use crate::cluster::types::{ClusterId, Types, ensure_level};
 use crate::disk::Directory;
 use crate::error::unless;
 use crate::replication::CATALOG;
 use crate::{Error, ErrorKind, Result};
 use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,11 +27,37 @@ const JOIN_PAUSE: Duration = Duration::from_millis(200);
 pub(crate) struct Bootstrap {
     context: Arc<Context>,
     shards: Arc<Shards>,
+    /// What keeps this broker from being a member, as long as it is none.
+    obstacle: Mutex<String>,
 }
 
 impl Bootstrap {
     pub(crate) fn new(context: Arc<Context>, shards: Arc<Shards>) -> Self {
-        Self { context, shards }
+        Self {
+            context,
+            shards,
+            obstacle: Mutex::new("it is greeting its peers".to_owned()),
+        }
+    }
+
+    /// What a broker that is no member of a cluster yet is waiting for.
+    pub(crate) fn obstacle(&self) -> String {
+        self.obstacle.lock().clone()
+    }
+
+    /// Says why a new broker can neither found nor join a cluster after these greetings.
+    fn describe_wait(&self, greetings: &BTreeMap<String, Option<Greeting>>) -> String {
+        let describe = |(address, _): (&String, _)| match self.context.rpc.trouble(address) {
+            Some(trouble) => format!("{address} ({trouble})"),
+            None => address.clone(),
+        };
+        let missing = greetings.iter().filter(|(_, greeting)| greeting.is_none());
+        let missing: Vec<_> = missing.map(describe).collect();
+        if missing.is_empty() {
+            return "it waits for one of its peers to found the cluster".to_owned();
+        }
+        let missing = missing.join(", ");
+        format!("a new cluster needs all peers, and these do not respond: {missing}")
     }
 
     /// Fails if all peers belong to another cluster, or if one of them knows of a later start of
@@ -131,14 +157,24 @@ impl Bootstrap {
                     let response: Result<Option<String>> = self
                         .context
                         .rpc
-                        .call(&address, Lane::Control, &request, 2 * REQUEST_TIMEOUT)
+                        .call(
+                            &address,
+                            Lane::Control,
+                            &request,
+                            2 * self.context.request_timeout(),
+                        )
                         .await;
+                    *self.obstacle.lock() = match &response {
+                        Ok(None) => format!("the cluster of {address} is adding it"),
+                        Ok(Some(reason)) => reason.clone(),
+                        Err(_) => format!("the cluster of {address} has no leader to add it"),
+                    };
                     match response {
                         // The broker that this one replaces may have died a moment ago, and still
                         // count as alive. So a refusal is final only if it lasts.
                         Ok(Some(reason))
                             if Types::now() - *refused_since.get_or_insert_with(Types::now)
-                                > 3 * LIVENESS_TIMEOUT =>
+                                > 3 * self.context.timing().liveness_timeout() =>
                         {
                             return Err(Error::new(ErrorKind::Conflict, reason));
                         }
@@ -150,7 +186,7 @@ impl Bootstrap {
                         _ => {}
                     }
                 }
-                Step::Wait => {}
+                Step::Wait => *self.obstacle.lock() = self.describe_wait(&greetings),
                 Step::Refuse(message) => return Err(Error::new(ErrorKind::Conflict, message)),
             }
             Types::sleep(JOIN_PAUSE).await;
@@ -193,10 +229,8 @@ impl Bootstrap {
         let responses: Vec<_> = others
             .map(|address| {
                 let (rpc, to, request) = (self.context.rpc.clone(), address.clone(), request());
-                let response = async move {
-                    rpc.call(&to, Lane::Control, &request, REQUEST_TIMEOUT)
-                        .await
-                };
+                let timeout = self.context.request_timeout();
+                let response = async move { rpc.call(&to, Lane::Control, &request, timeout).await };
                 (address.clone(), Types::spawn(response))
             })
             .collect();

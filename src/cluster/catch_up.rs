@@ -7,7 +7,6 @@ use crate::cluster::context::Context;
 use crate::cluster::message::{CopiedRecords, Request};
 use crate::cluster::raft::state_machine::StateMachine;
 use crate::cluster::replica_log::ReplicaLog;
-use crate::cluster::rpc::timeout_for;
 use crate::cluster::state::State;
 use crate::cluster::state::shard::PartitionState;
 use crate::cluster::transport::Lane;
@@ -19,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 /// The bytes that one request copies, unless a single batch is larger.
-const COPY_BYTES: usize = 1 << 20;
+pub(crate) const COPY_BYTES: usize = 1 << 20;
 
 /// Copies the records that a replica lacks from the leader.
 pub(crate) struct CatchUp {
@@ -155,8 +154,10 @@ impl CatchUp {
                 let from = log_end.max(start);
                 let request = Request::Copy(key.0, key.1, from);
                 // A single batch can be much larger than `COPY_BYTES`, so the timeout has to grow.
-                let timeout =
-                    timeout_for(COPY_BYTES << self.timeout_count.load(Ordering::Relaxed).min(6));
+                let timeout = self
+                    .context
+                    .timing()
+                    .timeout_for(COPY_BYTES << self.timeout_count.load(Ordering::Relaxed).min(6));
                 let copied = self
                     .context
                     .rpc

@@ -17,7 +17,7 @@ pub(crate) type Outcome = Result<Range<u64>>;
 
 /// The error kinds that keep their meaning on another broker, with their names in the format. Any
 /// other kind arrives as `Io`.
-const KINDS: [(ErrorKind, &str); 11] = [
+const KINDS: [(ErrorKind, &str); 13] = [
     (ErrorKind::NotFound, "NotFound"),
     (ErrorKind::AlreadyExists, "AlreadyExists"),
     (ErrorKind::InvalidInput, "InvalidInput"),
@@ -29,6 +29,8 @@ const KINDS: [(ErrorKind, &str); 11] = [
     (ErrorKind::Closed, "Closed"),
     (ErrorKind::TooLarge, "TooLarge"),
     (ErrorKind::Unsupported, "Unsupported"),
+    (ErrorKind::NoSpace, "NoSpace"),
+    (ErrorKind::Corrupt, "Corrupt"),
 ];
 
 #[derive(Serialize, Deserialize)]

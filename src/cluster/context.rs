@@ -3,10 +3,14 @@
 
 use crate::Result;
 use crate::broker::{Broker, WeakBroker};
+use crate::cluster::addresses::AddressBook;
+use crate::cluster::damage::DamageList;
 use crate::cluster::events::Tasks;
 use crate::cluster::metadata::Metadata;
 use crate::cluster::proposals::ProposalQueue;
 use crate::cluster::rpc::Rpc;
+use crate::cluster::space::{Room, SpaceWatch};
+use crate::cluster::timing::Timing;
 use crate::cluster::transport::Transport;
 use crate::cluster::types::{BrokerInfo, Types};
 use crate::disk::Directory;
@@ -57,9 +61,9 @@ pub(crate) struct NodeOptions {
     /// The addresses of the other brokers, as far as they are known.
     pub(crate) peers: BTreeSet<String>,
     pub(crate) sizes: JournalSizes,
-    /// The interval of a leader's heartbeats. Followers start an election after two to four
-    /// intervals without one.
-    pub(crate) heartbeat: Duration,
+    pub(crate) timing: Timing,
+    /// Appends are refused when the disk has less free space. `None`: the default.
+    pub(crate) reserved_bytes: Option<u64>,
     /// A replica that is placed elsewhere is deleted after this time.
     pub(crate) unneeded_max: Duration,
 }
@@ -74,6 +78,9 @@ pub(crate) struct Context {
     /// The directory `~cluster`.
     pub(crate) directory: Arc<dyn Directory>,
     pub(crate) rpc: Arc<Rpc>,
+    pub(crate) addresses: Arc<AddressBook>,
+    pub(crate) space: SpaceWatch,
+    pub(crate) damage: DamageList,
     pub(crate) tasks: Arc<Tasks>,
     pub(crate) broker: WeakBroker,
     pub(crate) metadata: Arc<Metadata>,
@@ -100,11 +107,15 @@ impl Context {
         let proposal_queues: Vec<_> = (CATALOG..=*data_shards().end())
             .map(|_| ProposalQueue::new(id, session, metadata.clone()))
             .collect();
+        let transport = options.transport.clone();
         Ok(Self {
             id,
             session,
             directory,
-            rpc: Rpc::start(options.transport.clone(), Some(number), first_request)?,
+            rpc: Rpc::start(transport, Some(number), first_request, options.timing)?,
+            addresses: Arc::default(),
+            space: SpaceWatch::new(options.reserved_bytes),
+            damage: DamageList::new(number),
             tasks: Arc::new(Tasks::new(number)),
             options,
             broker: broker.downgrade(),
@@ -113,6 +124,24 @@ impl Context {
             proposal_queues,
             stop: Types::watch_channel(false).0,
         })
+    }
+
+    pub(crate) fn timing(&self) -> Timing {
+        self.options.timing
+    }
+
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.options.timing.request_timeout()
+    }
+
+    /// The sizes of the journals. They are smaller while the disk has little room.
+    pub(crate) fn journal_sizes(&self) -> JournalSizes {
+        let mut sizes = self.options.sizes;
+        if self.space.room() != Room::Enough {
+            sizes.checkpoint_bytes /= 16;
+            sizes.kept_bytes = 0;
+        }
+        sizes
     }
 
     /// The queue of the commands that this broker has submitted to a shard.
@@ -144,7 +173,7 @@ impl Context {
 
     /// Waits for the next round of periodic work, which takes two heartbeats.
     pub(crate) async fn tick(&self) {
-        Types::sleep(2 * self.options.heartbeat).await;
+        Types::sleep(2 * self.options.timing.heartbeat).await;
     }
 
     pub(crate) fn is_stopped(&self) -> bool {

@@ -3,14 +3,14 @@
 
 use crate::cluster::codec::Mirrored;
 use crate::cluster::context::{Context, MAINTENANCE_INTERVAL};
-use crate::cluster::description::{BrokerDescription, ClusterDescription, ShardDescription};
+use crate::cluster::description::{ClusterDescription, ReplicaState, ShardDescription};
 use crate::cluster::message::Request;
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 
 use crate::cluster::router::Router;
-use crate::cluster::rpc::REQUEST_TIMEOUT;
-use crate::cluster::shard::{Shard, is_alive};
+use crate::cluster::shard::Shard;
 use crate::cluster::shards::Shards;
+use crate::cluster::status::Statuses;
 
 use crate::cluster::state::shard::PartitionState;
 use crate::cluster::tombstones::purge_tombstones;
@@ -22,6 +22,7 @@ use crate::{Error, ErrorKind, Result};
 use openraft::ChangeMembers;
 use openraft::alias::InstantOf;
 use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,8 +32,8 @@ const REPLICATION_FACTOR: usize = 3;
 
 /// The longest time between two updates of the age of idle groups.
 const AGE_INTERVAL: Duration = Duration::from_secs(3600);
-/// The group members on a broker are disconnected if it does not respond for this long.
-pub(super) const BROKER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause between two attempts to remove a broker.
+const REMOVAL_PAUSE: Duration = Duration::from_millis(200);
 
 /// The timers that the leader of the catalog runs for the groups.
 struct GroupTimers {
@@ -57,80 +58,26 @@ pub(crate) struct Controller {
     context: Arc<Context>,
     shards: Arc<Shards>,
     router: Arc<Router>,
+    statuses: Arc<Statuses>,
+    /// The broker that this leader of the catalog is removing, and when it was last asked to. It
+    /// gets no replicas. If the caller gives up, the entry expires and the replicas move back.
+    leaving: Mutex<Option<(u32, InstantOf<Types>)>>,
 }
 
 impl Controller {
-    pub(crate) fn new(context: Arc<Context>, shards: Arc<Shards>, router: Arc<Router>) -> Self {
+    pub(crate) fn new(
+        context: Arc<Context>,
+        shards: Arc<Shards>,
+        router: Arc<Router>,
+        statuses: Arc<Statuses>,
+    ) -> Self {
         Self {
             context,
             shards,
             router,
+            statuses,
+            leaving: Mutex::default(),
         }
-    }
-
-    /// Describes the cluster, as far as this broker knows it.
-    pub(crate) async fn describe(&self) -> ClusterDescription {
-        let metrics = self.shards.catalog().metrics();
-        let members = metrics.membership_config.membership();
-        let voters: BTreeSet<_> = members.voter_ids().collect();
-        let describe = |(id, member): (&u64, &BrokerInfo)| BrokerDescription {
-            number: member.number,
-            address: member.address.clone(),
-            is_leader: metrics.current_leader == Some(*id),
-            has_vote: voters.contains(id),
-        };
-        let mut brokers: Vec<_> = members.nodes().map(describe).collect();
-        brokers.sort_by_key(|broker| broker.number);
-        let mut description = ClusterDescription {
-            id: self.context.rpc.cluster().map_or(0, |cluster| cluster.0),
-            name: self.context.options.cluster_name.clone(),
-            level: self.context.metadata.placement().level,
-            brokers,
-            shards: Vec::new(),
-        };
-        for (number, replicas) in self.context.metadata.placement().brokers {
-            let leader = self.router.leader_of(number).await;
-            let is_moving = match (
-                &leader,
-                self.shards
-                    .get(number)
-                    .filter(|shard| shard.raft.is_leader()),
-            ) {
-                (_, Some(shard)) => shard.is_moving(&self.shards.wanted(number)),
-                (None, _) => true,
-                (Some(leader), _) => {
-                    let response = self
-                        .context
-                        .rpc
-                        .call(
-                            leader,
-                            Lane::Control,
-                            &Request::IsMoving(number),
-                            REQUEST_TIMEOUT,
-                        )
-                        .await;
-                    // That broker may no longer lead. The next call looks for the new leader.
-                    response
-                        .inspect_err(|_| self.router.forget_leader(number))
-                        .unwrap_or(true)
-                }
-            };
-            let leader = description
-                .brokers
-                .iter()
-                .find(|broker| Some(&broker.address) == leader.as_ref());
-            let (leader, brokers) = (
-                leader.map(|leader| leader.number),
-                replicas.into_iter().collect(),
-            );
-            description.shards.push(ShardDescription {
-                number,
-                leader,
-                brokers,
-                is_moving,
-            });
-        }
-        description
     }
 
     /// Handles the request of a node to join a shard, or forwards it to the leader. Returns
@@ -146,12 +93,17 @@ impl Controller {
         let leader = metrics.current_leader?;
         let members = metrics.membership_config.membership();
         if leader != shard.id {
-            let address = &members.get_node(&leader)?.address;
+            let address = &shard.leader_address()?;
             let request = Request::Join(shard.number, node, member);
             return self
                 .context
                 .rpc
-                .call(address, Lane::Control, &request, REQUEST_TIMEOUT)
+                .call(
+                    address,
+                    Lane::Control,
+                    &request,
+                    self.context.request_timeout(),
+                )
                 .await
                 .ok();
         }
@@ -170,7 +122,7 @@ impl Controller {
                 .nodes()
                 .find(|(id, other)| **id != node && other.number == member.number);
             if let Some((id, other)) = same
-                && (*id == self.context.id || is_alive(&metrics, *id))
+                && (*id == self.context.id || shard.is_alive(&metrics, *id))
             {
                 return Some(Some(format!(
                     "broker {} is at {} already, and it is alive",
@@ -225,15 +177,25 @@ impl Controller {
         Err(Error::new(ErrorKind::InvalidInput, invalid))
     }
 
-    /// Removes a broker from the cluster. After `Unavailable`, the caller has to retry.
+    /// Removes a broker from the cluster, and returns when no shard needs it any more.
     pub(crate) async fn remove(&self, number: u32) -> Result<()> {
+        let was_member = self.shards.brokers().contains(&number);
+        until_removed(was_member, || self.try_remove(number)).await
+    }
+
+    /// Takes the next step to remove a broker. Returns `false` while its replicas are being moved.
+    /// After that, and after `Unavailable`, the caller has to call again.
+    ///
+    /// A broker leaves the catalog last, because it cannot be opened afterwards. If a shard still
+    /// needed its vote then, nothing could bring the majority back.
+    pub(crate) async fn try_remove(&self, number: u32) -> Result<bool> {
         let again = || error!(Unavailable, "the cluster has no leader at this moment");
         let catalog = self.shards.catalog();
         let metrics = catalog.metrics();
         let leader = metrics.current_leader.ok_or_else(again)?;
         let members = metrics.membership_config.membership();
         if leader != self.context.id {
-            let address = &members.get_node(&leader).ok_or_else(again)?.address;
+            let address = &catalog.leader_address().ok_or_else(again)?;
             let Mirrored(response) = self
                 .context
                 .rpc
@@ -256,27 +218,6 @@ impl Controller {
         else {
             bail!(NotFound, "the cluster has no broker {number}");
         };
-        let is_there = node == self.context.id || is_alive(&metrics, node);
-        for shard in self
-            .describe()
-            .await
-            .shards
-            .iter()
-            .filter(|shard| shard.is_moving)
-        {
-            // A move to a dead broker never completes, so it must not block that broker's removal.
-            // But a shard without a majority has to wait for the broker.
-            if is_there
-                || !shard.brokers.contains(&number)
-                || !self.has_majority(shard.number).await
-            {
-                bail!(
-                    Unavailable,
-                    "the replicas of shard {} are not complete, and may need this broker",
-                    shard.number
-                );
-            }
-        }
         let voters: BTreeSet<_> = members.voter_ids().collect();
         if voters.contains(&node) && voters.len() == 1 {
             bail!(
@@ -284,12 +225,19 @@ impl Controller {
                 "broker {number} is the only one with a vote, and cannot be removed"
             );
         }
+        let description = self.statuses.describe().await;
+        if node != self.context.id && !catalog.is_alive(&metrics, node) {
+            self.ensure_shards_work_without(number, &description)
+                .await?;
+        } else if !self.move_replicas_off(number, &description)? {
+            return Ok(false);
+        }
         // The change itself needs a majority of the remaining voters. Once it is in the log, so
         // does every later entry, also the one that would replace a dead broker.
         let remaining = &voters - &BTreeSet::from([node]);
         let alive_count = remaining
             .iter()
-            .filter(|voter| **voter == self.context.id || is_alive(&metrics, **voter))
+            .filter(|voter| **voter == self.context.id || catalog.is_alive(&metrics, **voter))
             .count();
         if 2 * alive_count <= remaining.len() {
             bail!(
@@ -316,9 +264,74 @@ impl Controller {
                 "no majority has agreed to remove broker {number}"
             );
         };
-        result
-            .map(drop)
-            .map_err(|error| Error::new(ErrorKind::Unavailable, error.to_string()))
+        result.map_err(|error| Error::new(ErrorKind::Unavailable, error.to_string()))?;
+        self.leaving.lock().take_if(|(broker, _)| *broker == number);
+        Ok(true)
+    }
+
+    /// Fails if a shard may have to wait for the return of a broker that does not respond.
+    async fn ensure_shards_work_without(
+        &self,
+        number: u32,
+        cluster: &ClusterDescription,
+    ) -> Result<()> {
+        for shard in cluster.shards.iter().filter(|shard| shard.is_moving) {
+            // A move to a dead broker never completes, so it must not block that broker's removal.
+            // But a shard without a majority has to wait for the broker.
+            if !shard.brokers.contains(&number) || !self.has_majority(shard.number).await {
+                bail!(
+                    Unavailable,
+                    "the replicas of shard {} are not complete, and may need this broker",
+                    shard.number
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the replicas of a running broker move to the others. Returns whether they all have.
+    fn move_replicas_off(&self, number: u32, cluster: &ClusterDescription) -> Result<bool> {
+        let refuse = |reason: String| {
+            let message = format!("broker {number} is still needed, because {reason}");
+            Err(Error::new(ErrorKind::Unavailable, message))
+        };
+        // Otherwise the votes could move to brokers that are no majority without this one.
+        let mut others = cluster.brokers.iter().filter(|it| it.number != number);
+        if let Some(dead) = others.find(|broker| !broker.is_alive) {
+            let dead = dead.number;
+            return refuse(format!(
+                "broker {dead} does not respond: start, replace or remove that one first"
+            ));
+        }
+        for shard in cluster.all_shards() {
+            if shard.leader.is_none() {
+                return refuse(format!("shard {} has no leader", shard.number));
+            }
+            let mut others = shard.replicas.iter().filter(|it| it.broker != number);
+            let faulty =
+                others.find(|it| it.state == ReplicaState::Stopped || !it.damaged.is_empty());
+            if let Some(faulty) = faulty {
+                let (shard, broker) = (shard.number, faulty.broker);
+                return refuse(format!(
+                    "shard {shard} on broker {broker} has stopped or is damaged"
+                ));
+            }
+        }
+        if let Some(other) = self.leaving_broker().filter(|other| *other != number) {
+            return refuse(format!("broker {other} is being removed"));
+        }
+        *self.leaving.lock() = Some((number, Types::now()));
+        let needs_broker = |shard: &ShardDescription| {
+            shard.is_moving
+                || shard.leader == Some(number)
+                || shard.replicas.iter().any(|it| it.broker == number)
+        };
+        Ok(!cluster.shards.iter().any(needs_broker))
+    }
+
+    fn leaving_broker(&self) -> Option<u32> {
+        let (number, asked_at) = (*self.leaving.lock())?;
+        (Types::now() - asked_at < PROPOSAL_TIMEOUT).then_some(number)
     }
 
     /// Whether a majority of a shard's replicas follows its leader.
@@ -330,7 +343,7 @@ impl Controller {
             .filter(|shard| shard.raft.is_leader())
         {
             return matches!(
-                Types::timeout(2 * REQUEST_TIMEOUT, shard.remove_learner(0)).await,
+                Types::timeout(2 * self.context.request_timeout(), shard.remove_learner(0)).await,
                 Ok(Ok(true))
             );
         }
@@ -343,7 +356,7 @@ impl Controller {
                 &leader,
                 Lane::Control,
                 &Request::Leave(number, 0),
-                2 * REQUEST_TIMEOUT,
+                2 * self.context.request_timeout(),
             )
             .await
             .unwrap_or(false)
@@ -432,7 +445,7 @@ impl Controller {
         }
     }
 
-    /// Disconnects the group members on brokers that have not responded for [`BROKER_TIMEOUT`], and
+    /// Disconnects the group members on brokers that have not responded for some seconds, and
     /// expels the static members whose session is over.
     async fn expire_members(&self, catalog: &Shard, timers: &mut GroupTimers) -> Result<()> {
         let leader_epoch = Some(catalog.machine.with_state(|state| state.epoch).await);
@@ -444,7 +457,7 @@ impl Controller {
         let voters: Vec<_> = metrics.membership_config.membership().voter_ids().collect();
         if 2 * voters
             .iter()
-            .filter(|node| **node == self.context.id || is_alive(&metrics, **node))
+            .filter(|node| **node == self.context.id || catalog.is_alive(&metrics, **node))
             .count()
             <= voters.len()
         {
@@ -464,7 +477,7 @@ impl Controller {
                 .as_ref()
                 .and_then(|heartbeat| heartbeat.get(&host.node).copied().flatten());
             let heard = heard.map_or(timers.since, |heard| (*heard).max(timers.since));
-            if now - heard > BROKER_TIMEOUT {
+            if now - heard > self.context.timing().broker_timeout() {
                 commands.push(coordinator::Command::Disconnect(host));
             }
         }
@@ -535,7 +548,13 @@ impl Controller {
     /// Updates the placement, so that the replicas are spread evenly over the brokers.
     async fn place_shards(&self) -> Result<()> {
         let placement = self.context.metadata.placement().brokers;
-        for (shard, brokers) in spread(&placement, &self.shards.brokers()) {
+        let mut staying = self.shards.brokers();
+        if let Some(leaving) = self.leaving_broker()
+            && staying.len() > 1
+        {
+            staying.remove(&leaving);
+        }
+        for (shard, brokers) in spread(&placement, &staying) {
             let seen = placement[&shard].clone();
             if seen != brokers {
                 self.context
@@ -598,6 +617,32 @@ impl Controller {
             proposals.submit(Command::ForgetTopic { topic_id }, Arc::new(Detached))
         })?;
         result
+    }
+}
+
+/// Repeats [`Controller::try_remove`] for as long as replicas are being moved, and for some time
+/// while the removal is not possible, for example during an election. `was_member` says whether the
+/// cluster had the broker before the first attempt.
+pub(crate) async fn until_removed<F>(was_member: bool, try_remove: impl Fn() -> F) -> Result<()>
+where
+    F: Future<Output = Result<bool>>,
+{
+    let (mut moved_at, mut is_repeated) = (Types::now(), false);
+    loop {
+        match try_remove().await {
+            Ok(true) => return Ok(()),
+            Ok(false) => moved_at = Types::now(),
+            Err(error)
+                if error.kind() == ErrorKind::Unavailable
+                    && Types::now() - moved_at < PROPOSAL_TIMEOUT => {}
+            // An earlier attempt has succeeded, and its response was lost.
+            Err(error) if error.kind() == ErrorKind::NotFound && is_repeated && was_member => {
+                return Ok(());
+            }
+            Err(error) => return Err(error),
+        }
+        is_repeated = true;
+        Types::sleep(REMOVAL_PAUSE).await;
     }
 }
 

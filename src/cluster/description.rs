@@ -1,6 +1,9 @@
 //! The public description of a cluster.
 
+use crate::replication::CATALOG;
 use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::time::Duration;
 
 /// The brokers and shards of a cluster, from [`describe`](super::Cluster::describe).
 ///
@@ -22,8 +25,12 @@ pub struct ClusterDescription {
     /// It rises when all brokers support a higher one. From then on, earlier versions of annals are
     /// refused.
     pub level: u32,
+    /// The [`round_trip_max`](super::Cluster::round_trip_max) of the broker that was asked.
+    pub round_trip_max: Duration,
     /// All brokers, by their numbers.
     pub brokers: Vec<BrokerDescription>,
+    /// The shard with the topics, the groups and their offsets. Its number is 0.
+    pub catalog: ShardDescription,
     /// The partitions are spread over these shards.
     pub shards: Vec<ShardDescription>,
 }
@@ -37,12 +44,18 @@ pub struct ClusterDescription {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ShardDescription {
-    /// The number of the shard, from 1.
+    /// The number of the shard: 0 for the catalog, and from 1 for the others.
     pub number: u32,
     /// The number of the broker that decides the order of the shard's records.
     ///
-    /// `None` while the brokers elect a leader.
+    /// `None` while the brokers elect a leader, and if the leader has lost its majority.
     pub leader: Option<u32>,
+    /// Raft's term, which rises with each election.
+    pub term: u64,
+    /// The count of entries that the shard has committed. `None` without a leader.
+    ///
+    /// An entry has all the changes that one broker has sent at the same time.
+    pub committed_entries: Option<u64>,
     /// The numbers of the brokers that have or will get replicas, in order.
     pub brokers: Vec<u32>,
     /// Whether replicas are being moved, or the shard has no leader that knows.
@@ -50,6 +63,64 @@ pub struct ShardDescription {
     /// Until the new replicas are complete, the shard may need a broker that is no longer in the
     /// list. So do not stop a broker meanwhile.
     pub is_moving: bool,
+    /// How many more of its brokers the shard can lose, and still take changes.
+    pub tolerated_failures: usize,
+    /// The replicas on [`brokers`](Self::brokers), and those on other brokers that still vote.
+    pub replicas: Vec<ReplicaDescription>,
+}
+
+/// The replica of a shard on one broker.
+///
+#[doc = example!(cluster)]
+/// let replica = cluster.describe()?.catalog.replicas.remove(0);
+/// assert_eq!((replica.broker, replica.state), (1, ReplicaState::InSync));
+#[doc = example!(end)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ReplicaDescription {
+    /// The number of the broker.
+    pub broker: u32,
+    /// Whether the replica keeps up with its leader.
+    pub state: ReplicaState,
+    /// Whether the replica is known to count for the majority of its shard.
+    pub has_vote: bool,
+    /// How many committed entries the replica lacks.
+    ///
+    /// `None` if there is no leader, or the replica has not acknowledged an entry to it yet.
+    pub lag: Option<u64>,
+    /// Why the replica has stopped.
+    pub error: Option<String>,
+    /// The partitions that wait for their repair, as in `orders-0`.
+    pub damaged: Vec<String>,
+}
+
+/// Whether a replica keeps up with its leader.
+///
+/// ```
+/// assert_eq!(annals::cluster::ReplicaState::InSync.to_string(), "in sync");
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ReplicaState {
+    /// The replica lacks at most 100 entries, as far as is known.
+    InSync,
+    /// The broker is alive, and its replica is catching up or does not hear the leader.
+    Behind,
+    /// The replica has stopped after a failure, until its broker is opened again or replaced.
+    Stopped,
+    /// The broker is not alive.
+    Offline,
+}
+
+impl fmt::Display for ReplicaState {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(match self {
+            Self::InSync => "in sync",
+            Self::Behind => "behind",
+            Self::Stopped => "stopped",
+            Self::Offline => "offline",
+        })
+    }
 }
 
 /// A broker of a cluster.
@@ -73,9 +144,125 @@ pub struct BrokerDescription {
     ///
     /// A broker that was just added has no vote until it has all records.
     pub has_vote: bool,
+    /// Whether the broker that was asked has heard from this one recently.
+    ///
+    /// With the default `round_trip_max`, that means within three seconds.
+    pub is_alive: bool,
+    /// How long ago the broker was last heard. `None`: not since the asked broker was opened.
+    pub silent_for: Option<Duration>,
+    /// The shortest of the last round trips from the broker that was asked to this one.
+    pub round_trip: Option<Duration>,
+    /// Why a broker that is not alive cannot be reached, if that is known.
+    pub error: Option<String>,
+    /// The free space on the disk of the broker, if that is known.
+    pub free_bytes: Option<u64>,
+    /// Whether only the [reserve](super::Cluster::reserved_bytes) of the disk is left.
+    ///
+    /// Appends to the shards in which this broker votes then fail with `NoSpace`.
+    pub is_full: bool,
 }
 
 impl ClusterDescription {
+    /// The description of a cluster of which nothing is known yet.
+    pub(crate) fn empty() -> Self {
+        Self {
+            id: 0,
+            name: None,
+            level: 0,
+            round_trip_max: Duration::ZERO,
+            brokers: Vec::new(),
+            catalog: ShardDescription {
+                number: CATALOG,
+                leader: None,
+                term: 0,
+                committed_entries: None,
+                brokers: Vec::new(),
+                is_moving: true,
+                tolerated_failures: 0,
+                replicas: Vec::new(),
+            },
+            shards: Vec::new(),
+        }
+    }
+
+    /// The catalog, and then the shards with the partitions.
+    ///
+    #[doc = example!(cluster)]
+    /// assert!(cluster.describe()?.all_shards().map(|shard| shard.number).eq(0..=3));
+    #[doc = example!(end)]
+    pub fn all_shards(&self) -> impl Iterator<Item = &ShardDescription> {
+        std::iter::once(&self.catalog).chain(&self.shards)
+    }
+
+    pub(crate) fn replicas_of(&self, shard: u32) -> &[ReplicaDescription] {
+        let found = self.all_shards().find(|it| it.number == shard);
+        found.map_or(&[], |shard| &shard.replicas)
+    }
+
+    /// How many more brokers can be lost, whichever they are, without stopping a shard.
+    ///
+    #[doc = example!(cluster)]
+    /// assert_eq!(cluster.describe()?.tolerated_failures(), 0);
+    #[doc = example!(end)]
+    pub fn tolerated_failures(&self) -> usize {
+        let shards = self.all_shards().map(|shard| shard.tolerated_failures);
+        shards.min().unwrap_or(0)
+    }
+
+    /// All that is wrong or unfinished, each as a sentence for an operator.
+    ///
+    /// The list is empty for a healthy cluster. The wording may change.
+    ///
+    #[doc = example!(cluster)]
+    /// for problem in cluster.describe()?.problems() {
+    ///     eprintln!("{problem}");
+    /// }
+    #[doc = example!(end)]
+    pub fn problems(&self) -> Vec<String> {
+        let mut problems = self.link_problems();
+        for broker in self.brokers.iter().filter(|broker| broker.is_full) {
+            problems.push(format!("the disk of broker {} is full", broker.number));
+        }
+        for shard in self.all_shards() {
+            let number = shard.number;
+            if shard.leader.is_none() {
+                problems.push(format!("shard {number} has no leader"));
+            } else if shard.is_moving {
+                problems.push(format!("the replicas of shard {number} are being moved"));
+            }
+            for replica in &shard.replicas {
+                let place = format!("shard {number} on broker {}", replica.broker);
+                if let Some(error) = &replica.error {
+                    problems.push(format!("{place} has stopped: {error}"));
+                } else if replica.state == ReplicaState::Behind {
+                    problems.push(format!("{place} is behind"));
+                }
+                if !replica.damaged.is_empty() {
+                    let partitions = replica.damaged.join(", ");
+                    problems.push(format!("{place} has damage in {partitions}"));
+                }
+            }
+        }
+        problems
+    }
+
+    /// The brokers that do not respond, or respond too slowly.
+    pub(crate) fn link_problems(&self) -> Vec<String> {
+        let describe = |broker: &BrokerDescription| {
+            let name = format!("broker {} at {}", broker.number, broker.address);
+            match (broker.is_alive, &broker.error, broker.round_trip) {
+                (false, Some(error), _) => Some(format!("{name} does not respond: {error}")),
+                (false, None, _) => Some(format!("{name} does not respond")),
+                (true, _, Some(time)) if time > self.round_trip_max => Some(format!(
+                    "a round trip to {name} takes {time:.0?}, and `round_trip_max` is only {:?}",
+                    self.round_trip_max
+                )),
+                _ => None,
+            }
+        };
+        self.brokers.iter().filter_map(describe).collect()
+    }
+
     /// The broker that decides about topics and groups. `None` during an election.
     ///
     #[doc = example!(cluster)]

@@ -5,7 +5,8 @@
 //!
 //! In all events, `broker` is the number of the broker that reports.
 
-use crate::cluster::types::{LIVENESS_TIMEOUT, Members, Types};
+use crate::cluster::timing::Timing;
+use crate::cluster::types::{Members, Types};
 use crate::{Error, ErrorKind, Result};
 use openraft::alias::{InstantOf, WatchReceiverOf};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -22,6 +23,7 @@ const STRANGERS_MAX: usize = 1000;
 /// Reports brokers that stop responding to requests, and that respond again.
 pub(super) struct Peers {
     broker: Option<u32>,
+    timing: Timing,
     /// The brokers that have not responded since they were last sent a request, by address.
     silent: Mutex<BTreeMap<String, Silence>>,
 }
@@ -35,9 +37,10 @@ struct Silence {
 }
 
 impl Peers {
-    pub(super) fn new(broker: Option<u32>) -> Self {
+    pub(super) fn new(broker: Option<u32>, timing: Timing) -> Self {
         Self {
             broker,
+            timing,
             silent: Mutex::default(),
         }
     }
@@ -53,7 +56,7 @@ impl Peers {
             is_reported: false,
         });
         let is_lasting = silence.request_count >= UNANSWERED_MIN
-            && Types::now() - silence.since > LIVENESS_TIMEOUT;
+            && Types::now() - silence.since > self.timing.liveness_timeout();
         silence.request_count = silence.request_count.saturating_add(1);
         if is_lasting && !silence.is_reported {
             silence.is_reported = true;

@@ -12,6 +12,7 @@ use crate::log::{FetchLimits, Fetched, OffsetQuery, Offsets};
 use crate::partition::AtEnd;
 use crate::record::AbortedTransaction;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -28,8 +29,8 @@ pub(crate) enum Request {
     Greet,
     /// Asks for the leader of a shard. The response is its address, or `None`.
     Leader(u32),
-    /// Asks the leader of a shard whether replicas are being moved. The response is a `bool`.
-    IsMoving(u32),
+    /// Tells how the sender is. The response is the [`BrokerStatus`] of the receiver.
+    Status(Box<BrokerStatus>),
     /// Asks to add a replica with this id to a shard. The response is the reason for a refusal, or
     /// `None`. A new broker joins the catalog first.
     Join(u32, u64, BrokerInfo),
@@ -39,8 +40,8 @@ pub(crate) enum Request {
     /// Moves the replica of a shard from one broker to another. The response is a
     /// `Result<()>`.
     Move(u32, u32, u32),
-    /// Removes the broker with this number from the cluster. The response is a
-    /// `Result<()>`.
+    /// Goes on to remove the broker with this number from the cluster. The response is a
+    /// `Result<bool>`, with `false` while its replicas are being moved.
     Remove(u32),
     /// The response is a [`ClusterDescription`](crate::cluster::description::ClusterDescription).
     Describe,
@@ -56,6 +57,9 @@ pub(crate) enum Request {
     /// A read for the leader of a partition. The response is a `Result` with a [`ReadResponse`], or
     /// `None` if the receiver cannot answer.
     Read(ReadRequest),
+    /// A read that the leader passes on, because its own replica is damaged. The response is as for
+    /// `Read`, but covers only what the receiver has applied.
+    ReadReplica(ReadRequest),
     /// Asks for the number of a shard's leader, if there is one, and for the leader epoch.
     Leadership(u32),
     /// Asks a replica of a shard up to which offsets it has compacted these partitions. The response
@@ -168,6 +172,75 @@ pub(crate) struct Greeting {
     pub(crate) has_topics: bool,
     /// The level of the cluster that the broker is a member of, or 0.
     pub(crate) cluster_level: u32,
+}
+
+/// What a broker tells the other brokers of its cluster about itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BrokerStatus {
+    pub(crate) node: u64,
+    /// The session of the node, and a count within it. A later status has a higher version.
+    pub(crate) version: (u64, u64),
+    pub(crate) member: BrokerInfo,
+    pub(crate) free_bytes: Option<u64>,
+    /// Whether appends have to be refused for lack of space.
+    pub(crate) is_full: bool,
+    /// By the number of the shard.
+    pub(crate) replicas: BTreeMap<u32, ReplicaStatus>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ReplicaStatus {
+    pub(crate) id: u64,
+    pub(crate) term: u64,
+    /// Whether the replica has caught up once, and has proved to be the same as the leader's.
+    pub(crate) is_ready: bool,
+    pub(crate) has_vote: bool,
+    /// Why the replica has stopped.
+    pub(crate) failure: Option<String>,
+    /// The partitions that wait for their repair, as in `orders-0`.
+    pub(crate) damaged: Vec<String>,
+    /// Present if the replica leads, and a majority follows it.
+    pub(crate) leader: Option<LeaderStatus>,
+}
+
+/// What only the leader of a shard knows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LeaderStatus {
+    /// The count of committed entries.
+    pub(crate) committed: u64,
+    /// The brokers that should have replicas, as far as the leader has applied the catalog.
+    pub(crate) wanted: BTreeSet<u32>,
+    /// Whether the voters are going to change.
+    pub(crate) is_moving: bool,
+    /// By the id of the replica.
+    pub(crate) members: BTreeMap<u64, MemberStatus>,
+}
+
+/// A replica as its leader sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MemberStatus {
+    pub(crate) broker: u32,
+    pub(crate) has_vote: bool,
+    pub(crate) is_alive: bool,
+    /// The count of entries that the replica has acknowledged to this leader, if any.
+    pub(crate) matched: Option<u64>,
+}
+
+impl BrokerStatus {
+    /// The status without the figures that change all the time.
+    pub(crate) fn outline(&self) -> Self {
+        let mut outline = self.clone();
+        outline.version = (0, 0);
+        outline.free_bytes = None;
+        let replicas = outline.replicas.values_mut();
+        for leader in replicas.filter_map(|replica| replica.leader.as_mut()) {
+            leader.committed = 0;
+            for member in leader.members.values_mut() {
+                member.matched = None;
+            }
+        }
+        outline
+    }
 }
 
 /// Consecutive batches of a partition, for a replica that is catching up.

@@ -15,8 +15,10 @@
 //     controller    placement, removal of brokers, timers
 //     disk_limit    keeps the partitions within `disk_bytes_max`
 //     tombstones    lets the replicas remove the tombstones that none of them needs
+//     repair        finds damaged partitions, and mends them from other replicas
 //     reads         fetches and offsets at the leader, for brokers without the records
 //     router        finds leaders, and sends proposals to them
+//     status        what brokers tell each other about themselves, and the description from it
 //     shards        the open replicas
 //     shard         one Raft group
 //     catch_up      copies records to a replica that is far behind
@@ -24,18 +26,23 @@
 //     raft/         what openraft needs: state machine, log store, network, snapshots, files
 //     proposals     the commands of this broker, until they are applied
 //     metadata      what the data shards need to know of the catalog
+//     damage        the partitions that wait for their repair
+//     space         the free space on the disk
+//     addresses     where other brokers say that they are
 //     rpc           requests and responses over a transport
 //     events        what is reported through `tracing`
 //     message       the requests
 //     description   what `Cluster::describe` returns
 //     state/        the replicated state: plain data, no disk
 //     replica_log   the log of a partition in a replica
+//     timing        intervals and timeouts
 //     types         openraft's types, and the runtime
 //     sim_runtime   the runtime of the unit tests, on which time is simulated
 //     command       proposals, and the outcomes of commands
 //     codec         the encoding: CBOR through serde
 //     transport/    frames from one broker to another
 
+mod addresses;
 mod backend;
 mod bootstrap;
 mod catch_up;
@@ -43,6 +50,7 @@ mod codec;
 mod command;
 mod context;
 mod controller;
+mod damage;
 mod description;
 mod detach;
 mod disk_limit;
@@ -53,6 +61,7 @@ mod node;
 mod proposals;
 mod raft;
 mod reads;
+mod repair;
 mod replica_log;
 mod replicas;
 mod router;
@@ -61,15 +70,22 @@ mod shard;
 mod shards;
 #[cfg(test)]
 mod sim_runtime;
+mod space;
 mod state;
+mod status;
 mod stored;
 #[cfg(test)]
 mod tests;
+mod timing;
 mod tombstones;
 mod transport;
 mod types;
 
-pub use description::{BrokerDescription, ClusterDescription, ShardDescription};
+#[cfg(feature = "http")]
+pub(crate) use backend::Observer;
+pub use description::{
+    BrokerDescription, ClusterDescription, ReplicaDescription, ReplicaState, ShardDescription,
+};
 pub use detach::{DetachReport, DetachedPartition, RewoundOffset};
 pub(crate) use stored::CatalogCopy;
 pub use transport::memory::MemoryNetwork;
@@ -80,19 +96,21 @@ use crate::broker::{Broker, BrokerOptions, Peers};
 use crate::cluster::backend::{NodeCell, node};
 use crate::cluster::codec::{Mirrored, Wire};
 use crate::cluster::context::{JournalSizes, NodeOptions};
+use crate::cluster::controller::until_removed;
 use crate::cluster::message::{Greeting, Request};
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::rpc::Rpc;
+use crate::cluster::timing::{DEFAULT_ROUND_TRIP, Timing};
 use crate::cluster::transport::tcp::Tcp;
 use crate::cluster::types::{BrokerInfo, LEVEL};
 use crate::disk::{Directory, RealDirectory};
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, Result};
 use std::collections::BTreeSet;
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The cluster that a broker belongs to, for [`BrokerOptions::cluster`]. Clones are the same.
 ///
@@ -108,13 +126,30 @@ use std::time::{Duration, Instant};
 /// assert_eq!(cluster.describe()?.brokers.len(), 1);
 #[doc = example!(end)]
 #[derive(Clone, Debug)]
+#[cfg_attr(
+    test,
+    allow(dead_code, reason = "the simulation starts the node itself")
+)]
 pub struct Cluster {
-    options: NodeOptions,
+    member: BrokerInfo,
+    link: Link,
+    listen: Option<String>,
+    name: Option<String>,
+    peers: BTreeSet<String>,
+    round_trip_max: Duration,
+    reserved_bytes: Option<u64>,
     open_timeout: Duration,
     /// Set when the broker is opened.
     node: NodeCell,
     /// The runtime of the node, which is set at the same time.
     runtime: Arc<OnceLock<tokio::runtime::Handle>>,
+}
+
+/// How the brokers reach each other.
+#[derive(Clone, Debug)]
+enum Link {
+    Tcp(Option<Tls>),
+    Custom(Arc<dyn Transport>),
 }
 
 impl Cluster {
@@ -128,22 +163,22 @@ impl Cluster {
     /// assert_eq!(cluster.describe()?.brokers[0].number, 7);
     #[doc = example!(end)]
     pub fn new(number: u32, address: impl Into<String>, transport: impl Transport) -> Self {
-        let member = BrokerInfo {
-            number,
-            address: address.into(),
-            level: LEVEL,
-        };
-        let options = NodeOptions {
-            member,
-            cluster_name: None,
-            transport: Arc::new(transport),
-            peers: BTreeSet::new(),
-            sizes: JournalSizes::default(),
-            heartbeat: Duration::from_millis(100),
-            unneeded_max: Duration::from_secs(600),
-        };
+        Self::with_link(number, address.into(), Link::Custom(Arc::new(transport)))
+    }
+
+    fn with_link(number: u32, address: String, link: Link) -> Self {
         Self {
-            options,
+            member: BrokerInfo {
+                number,
+                address,
+                level: LEVEL,
+            },
+            link,
+            listen: None,
+            name: None,
+            peers: BTreeSet::new(),
+            round_trip_max: DEFAULT_ROUND_TRIP,
+            reserved_bytes: None,
             open_timeout: Duration::from_secs(60),
             node: NodeCell::default(),
             runtime: Arc::default(),
@@ -162,8 +197,7 @@ impl Cluster {
     /// assert!(std::net::TcpStream::connect(&address).is_ok());
     #[doc = example!(end)]
     pub fn tcp(number: u32, address: impl Into<String>) -> Self {
-        let address = address.into();
-        Self::new(number, address.clone(), Tcp::new(address, None))
+        Self::with_link(number, address.into(), Link::Tcp(None))
     }
 
     /// A cluster whose brokers reach each other by TCP, encrypted with TLS.
@@ -177,8 +211,7 @@ impl Cluster {
     /// let cluster = Cluster::tls(1, "10.0.0.1:7400", tls).peers(["10.0.0.2:7400", "10.0.0.3:7400"]);
     #[doc = example!(end)]
     pub fn tls(number: u32, address: impl Into<String>, tls: Tls) -> Self {
-        let address = address.into();
-        Self::new(number, address.clone(), Tcp::new(address, Some(tls)))
+        Self::with_link(number, address.into(), Link::Tcp(Some(tls)))
     }
 
     /// The addresses of the other brokers.
@@ -189,6 +222,9 @@ impl Cluster {
     /// cluster. They found a new one only if all respond and none is in a cluster. So the first
     /// start needs the complete list, and later a single address is enough.
     ///
+    /// A broker also contacts its peers while another broker does not respond at its known address.
+    /// So all brokers can get new addresses at once, if they get the new list.
+    ///
     #[doc = example!(network)]
     /// // Each of the three machines has the same list, and its own number.
     /// let addresses = ["10.0.0.1:7400", "10.0.0.2:7400", "10.0.0.3:7400"];
@@ -196,9 +232,58 @@ impl Cluster {
     #[doc = example!(end)]
     #[must_use]
     pub fn peers<A: Into<String>>(mut self, addresses: impl IntoIterator<Item = A>) -> Self {
-        self.options
-            .peers
-            .extend(addresses.into_iter().map(Into::into));
+        self.peers.extend(addresses.into_iter().map(Into::into));
+        self
+    }
+
+    /// Where the broker listens, if the others reach it at another address.
+    ///
+    /// That is so behind a NAT, in a container with a published port, and if the name of the broker
+    /// comes into the DNS only later. The default is the address of the broker. Only a cluster with
+    /// [`tcp`](Self::tcp) or [`tls`](Self::tls) has this option.
+    ///
+    #[doc = example!(address)]
+    /// let cluster = Cluster::tcp(1, "broker-1.example.com:7400").listen(&address);
+    /// let broker = Broker::options().cluster(cluster).open_in_memory()?;
+    /// assert!(std::net::TcpStream::connect(&address).is_ok());
+    #[doc = example!(end)]
+    #[must_use]
+    pub fn listen(mut self, address: impl Into<String>) -> Self {
+        self.listen = Some(address.into());
+        self
+    }
+
+    /// The longest time for a request to another broker, a sync there, and the response.
+    ///
+    /// The heartbeats and all timeouts between brokers follow from it. The default is 100 ms, and
+    /// it can be from 10 ms to 2 s. Give all brokers the same.
+    ///
+    /// A higher value does not slow down appends. But when a leader dies, they wait for about ten
+    /// times this time. If the value is too low for the links or the disks, changes fail with
+    /// `Unavailable`. [`describe`](Self::describe) has the round trips that were measured.
+    ///
+    #[doc = example!(network)]
+    /// // The brokers are on three continents.
+    /// let cluster = Cluster::tcp(1, "10.0.0.1:7400").round_trip_max(Duration::from_millis(300));
+    #[doc = example!(end)]
+    #[must_use]
+    pub fn round_trip_max(mut self, time: Duration) -> Self {
+        self.round_trip_max = time;
+        self
+    }
+
+    /// Appends fail with `NoSpace` while this broker's disk has fewer free bytes.
+    ///
+    /// Reads, commits, retention and deletions go on in the reserve. It also has to take the
+    /// records of about half a second, twice. The default is 1 GiB, or a quarter of a smaller disk.
+    ///
+    #[doc = example!(network)]
+    /// // Other programs write to the same disk.
+    /// let cluster = Cluster::tcp(1, "10.0.0.1:7400").reserved_bytes(20 << 30);
+    #[doc = example!(end)]
+    #[must_use]
+    pub fn reserved_bytes(mut self, bytes: u64) -> Self {
+        self.reserved_bytes = Some(bytes);
         self
     }
 
@@ -217,7 +302,7 @@ impl Cluster {
     #[doc = example!(end)]
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.options.cluster_name = Some(name.into());
+        self.name = Some(name.into());
         self
     }
 
@@ -237,7 +322,33 @@ impl Cluster {
         self
     }
 
-    /// The brokers and shards of the cluster, as far as this broker knows.
+    /// Checks that the broker is open, and that all shards have a leader.
+    ///
+    /// This never blocks. Another thread can call it on a clone while the broker is being opened,
+    /// to find out what the broker is waiting for.
+    ///
+    #[doc = example!(cluster)]
+    /// cluster.ensure_ready()?;
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// - `Unavailable`: the message says what the broker is waiting for.
+    /// - `Closed`: the broker was closed.
+    /// - The error of a replica that has stopped.
+    pub fn ensure_ready(&self) -> Result<()> {
+        if self.node.get().is_none() {
+            bail!(
+                Unavailable,
+                "the broker is not ready: it is opening its directory"
+            );
+        }
+        node(&self.node)?.ensure_ready()
+    }
+
+    /// The brokers and shards of the cluster, and how they are.
+    ///
+    /// This asks the other brokers, and waits half a second for one that has just died. It works
+    /// without a leader.
     ///
     #[doc = example!(cluster)]
     /// assert_eq!(cluster.describe()?.brokers[0].address, "one");
@@ -247,15 +358,16 @@ impl Cluster {
     /// `Closed` if the broker is not open.
     pub fn describe(&self) -> Result<ClusterDescription> {
         let node = node(&self.node)?;
-        self.run(async move { Ok(node.controller.describe().await) })
+        self.run(async move { Ok(node.statuses.describe().await) })
     }
 
     /// Removes a broker from the cluster, whether it is running or not.
     ///
     /// To replace a broker, this is not needed: open another one with the same number.
     ///
-    /// The broker that is removed cannot return with its directory. A broker can remove itself, and
-    /// has to be closed then.
+    /// If the broker is running, its replicas first move to the others, which can take long. When
+    /// this returns, no shard needs the broker any more, and it can be closed. It cannot return
+    /// with its directory. A broker can remove itself.
     ///
     #[doc = example!(cluster)]
     /// let second = Cluster::new(2, "two", network.transport("two")).peers(["one"]);
@@ -267,21 +379,11 @@ impl Cluster {
     /// # Errors
     /// - `NotFound`: there is no broker with this number.
     /// - `InvalidInput`: it is the only one with a vote.
-    /// - `Unavailable`: no majority of the remaining brokers has responded, or the replicas of a
-    ///   shard are not complete yet. The broker may be removed later.
+    /// - `Unavailable`: no majority of the remaining brokers has responded, or the broker is needed
+    ///   because another one is not well. It may still be removed, but must not be closed yet.
     pub fn remove(&self, number: u32) -> Result<()> {
         let node = node(&self.node)?;
-        let is_member = || {
-            Ok(self
-                .describe()?
-                .brokers
-                .iter()
-                .any(|it| it.number == number))
-        };
-        until_removed(is_member, || {
-            let node = node.clone();
-            self.run(async move { node.controller.remove(number).await })
-        })
+        self.run(async move { node.controller.remove(number).await })
     }
 
     /// Moves the replica of a shard from one broker to another.
@@ -365,6 +467,40 @@ impl Cluster {
         detach::detach(directory, others)
     }
 
+    /// Checks the options, and makes the transport.
+    #[cfg_attr(
+        test,
+        allow(dead_code, reason = "the simulation starts the node itself")
+    )]
+    fn node_options(&self) -> Result<NodeOptions> {
+        let timing = Timing::new(self.round_trip_max)?;
+        let transport: Arc<dyn Transport> = match &self.link {
+            Link::Tcp(tls) => Arc::new(Tcp::new(
+                self.member.address.clone(),
+                self.listen.clone(),
+                tls.clone(),
+                timing.liveness_timeout(),
+            )),
+            Link::Custom(_) if self.listen.is_some() => {
+                bail!(
+                    InvalidInput,
+                    "`listen` is only for `Cluster::tcp` and `Cluster::tls`"
+                );
+            }
+            Link::Custom(transport) => transport.clone(),
+        };
+        Ok(NodeOptions {
+            member: self.member.clone(),
+            cluster_name: self.name.clone(),
+            transport,
+            peers: self.peers.clone(),
+            sizes: JournalSizes::default(),
+            timing,
+            reserved_bytes: self.reserved_bytes,
+            unneeded_max: Duration::from_secs(600),
+        })
+    }
+
     /// Runs work on the thread of the cluster. The caller may be on a runtime of its own, which
     /// must not be entered twice.
     fn run<T: Send + 'static>(
@@ -396,7 +532,7 @@ impl BrokerOptions {
     /// # Errors
     /// Opening the broker then also fails with:
     /// - `Unavailable`: the [`open_timeout`](Cluster::open_timeout) is over.
-    /// - `InvalidInput`: the `Cluster` was used before.
+    /// - `InvalidInput`: the `Cluster` was used before, or one of its options is invalid.
     /// - `Conflict`: the peers or the name belong to another cluster than the directory, the
     ///   directory is an old copy, or another broker has this number.
     /// - `Unsupported`: the [level](ClusterDescription::level) of the cluster needs a later version.
@@ -416,8 +552,8 @@ impl Peers for Cluster {
         use crate::cluster::backend::Handle;
         use crate::cluster::node::Node;
         use crate::cluster::types::Types;
-        use crate::replication::CATALOG;
         use openraft::type_config::TypeConfigExt;
+        let options = self.node_options()?;
         if self.node.get().is_some() {
             bail!(
                 InvalidInput,
@@ -437,7 +573,7 @@ impl Peers for Cluster {
             .build()?;
         let run = async move {
             let start = async {
-                let node = Node::start(&weak.upgrade()?, cluster.options.clone(), random).await?;
+                let node = Node::start(&weak.upgrade()?, options, random).await?;
                 let _ = cluster.node.set(Arc::downgrade(&node));
                 let _ = cluster.runtime.set(tokio::runtime::Handle::current());
                 Ok::<_, Error>(node)
@@ -446,21 +582,17 @@ impl Peers for Cluster {
                 Ok(node) => node,
                 Err(error) => return drop(sender.send(Err(error))),
             };
+            node.context.spawn(node.clone().report_waiting());
             let entered = Types::timeout(cluster.open_timeout, node.enter()).await;
             let late = || {
-                let (time, next) = (
-                    cluster.open_timeout,
-                    "open the broker again to go on, or raise `open_timeout`",
-                );
-                let mut message = if node.shards.has_replica(CATALOG) {
-                    format!("not all records were copied within {time:?}: {next}")
-                } else {
-                    format!("no majority of the brokers has responded within {time:?}")
-                };
-                message.extend(cluster.options.peers.iter().filter_map(|peer| {
-                    Some(format!("; {peer}: {}", node.context.rpc.trouble(peer)?))
-                }));
-                Error::new(ErrorKind::Unavailable, message)
+                let reason = node.ensure_ready().err();
+                let reason =
+                    reason.map_or("the broker is not ready".to_owned(), |it| it.to_string());
+                let time = cluster.open_timeout;
+                error!(
+                    Unavailable,
+                    "{reason}. `open_timeout` ({time:?}) is over: open the broker again to go on"
+                )
             };
             let entered = entered.unwrap_or_else(|_| Err(late()));
             if entered.is_ok() && sender.send(Ok(())).is_ok() {
@@ -495,31 +627,6 @@ impl Peers for Cluster {
     #[cfg(test)]
     fn join(&self, _: &Broker) -> Result<()> {
         Ok(())
-    }
-}
-
-/// Retries a removal while the brokers elect a leader, or replicas are still being moved.
-/// `is_member` says whether the cluster has the broker, and is asked before the first attempt.
-fn until_removed(is_member: impl Fn() -> Result<bool>, act: impl Fn() -> Result<()>) -> Result<()> {
-    let (start, mut is_repeated) = (Instant::now(), false);
-    let mut was_member: Option<bool> = None;
-    loop {
-        let attempt = was_member.map_or_else(&is_member, Ok).and_then(|found| {
-            was_member = Some(found);
-            act()
-        });
-        let may_be_removed = is_repeated && was_member == Some(true);
-        match attempt {
-            Err(error)
-                if error.kind() == ErrorKind::Unavailable && start.elapsed() < PROPOSAL_TIMEOUT =>
-            {
-                std::thread::sleep(Duration::from_millis(100));
-                is_repeated = true;
-            }
-            // An earlier attempt has succeeded, and its response was lost.
-            Err(error) if error.kind() == ErrorKind::NotFound && may_be_removed => return Ok(()),
-            result => return result,
-        }
     }
 }
 
@@ -559,8 +666,8 @@ impl Remote {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .build()?;
-        let transport = Arc::new(Tcp::new(own.to_string(), tls));
-        let rpc = Rpc::start(transport, None, fastrand::u64(..))?;
+        let transport = Arc::new(Tcp::new(own.to_string(), None, tls, PROPOSAL_TIMEOUT / 3));
+        let rpc = Rpc::start(transport, None, fastrand::u64(..), Timing::default())?;
         Ok(Self {
             address,
             runtime,
@@ -569,20 +676,18 @@ impl Remote {
     }
 
     /// Sends a request to the cluster that was at this address at the time of the first request.
-    fn call<A: Wire>(&self, request: &Request) -> Result<A> {
+    async fn call<A: Wire>(&self, request: &Request) -> Result<A> {
         let (rpc, to) = (&self.rpc, &self.address);
-        self.runtime.block_on(async {
-            if rpc.cluster().is_none() {
-                let greeting: Greeting = rpc
-                    .call(to, Lane::Control, &Request::Greet, PROPOSAL_TIMEOUT)
-                    .await?;
-                let Some(cluster) = greeting.cluster else {
-                    bail!(Unavailable, "the broker at {to} belongs to no cluster yet");
-                };
-                rpc.set_cluster(cluster);
-            }
-            rpc.call(to, Lane::Control, request, PROPOSAL_TIMEOUT).await
-        })
+        if rpc.cluster().is_none() {
+            let greeting: Greeting = rpc
+                .call(to, Lane::Control, &Request::Greet, PROPOSAL_TIMEOUT)
+                .await?;
+            let Some(cluster) = greeting.cluster else {
+                bail!(Unavailable, "the broker at {to} belongs to no cluster yet");
+            };
+            rpc.set_cluster(cluster);
+        }
+        rpc.call(to, Lane::Control, request, PROPOSAL_TIMEOUT).await
     }
 
     /// The brokers and shards of the cluster.
@@ -595,7 +700,7 @@ impl Remote {
     /// `Unavailable` if the broker does not respond or is in no cluster yet. `Conflict` if a broker
     /// of another cluster has taken over the address since the first call.
     pub fn describe(&self) -> Result<ClusterDescription> {
-        self.call(&Request::Describe)
+        self.runtime.block_on(self.call(&Request::Describe))
     }
 
     /// Moves the replica of a shard, as [`Cluster::move_replica`] does.
@@ -609,7 +714,8 @@ impl Remote {
     /// # Errors
     /// As for [`Cluster::move_replica`].
     pub fn move_replica(&self, shard: u32, from: u32, to: u32) -> Result<()> {
-        self.call::<Mirrored<_>>(&Request::Move(shard, from, to))?.0
+        let request = Request::Move(shard, from, to);
+        self.runtime.block_on(self.call::<Mirrored<_>>(&request))?.0
     }
 
     /// Removes a broker from the cluster, as [`Cluster::remove`] does.
@@ -623,16 +729,14 @@ impl Remote {
     /// # Errors
     /// As for [`Cluster::remove`].
     pub fn remove(&self, number: u32) -> Result<()> {
-        let is_member = || {
-            Ok(self
-                .describe()?
-                .brokers
-                .iter()
-                .any(|it| it.number == number))
-        };
-        until_removed(is_member, || {
-            self.call::<Mirrored<_>>(&Request::Remove(number))?.0
-        })
+        let was_member = self
+            .describe()?
+            .brokers
+            .iter()
+            .any(|it| it.number == number);
+        let request = &Request::Remove(number);
+        let try_remove = || async { self.call::<Mirrored<_>>(request).await?.0 };
+        self.runtime.block_on(until_removed(was_member, try_remove))
     }
 }
 

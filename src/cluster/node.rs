@@ -7,23 +7,25 @@ use crate::cluster::codec::Mirrored;
 use crate::cluster::context::{Context, NodeOptions, RETRY_PAUSE};
 use crate::cluster::controller::Controller;
 use crate::cluster::disk_limit::enforce_disk_limit;
-use crate::cluster::message::Request;
+use crate::cluster::message::{ReadResponse, Request};
 use crate::cluster::raft::hard_state::HardStateFile;
 use crate::cluster::reads::Reads;
+use crate::cluster::repair::Repairs;
 use crate::cluster::replicas::{OLD, Replicas, remove_shard};
 use crate::cluster::router::Router;
 use crate::cluster::rpc::Incoming;
 use crate::cluster::shards::Shards;
 use crate::cluster::state::State;
+use crate::cluster::status::Statuses;
 use crate::cluster::tombstones::compacted_offsets;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{Types, on_disk};
 use crate::coordinator::{Command, Host};
 use crate::replication::{CATALOG, data_shards, shard_of};
-use crate::{Error, Result};
+use crate::{Error, ErrorKind, Result};
 use openraft::type_config::TypeConfigExt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The running part of a broker that belongs to a cluster.
 pub(crate) struct Node {
@@ -33,7 +35,11 @@ pub(crate) struct Node {
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) router: Arc<Router>,
     pub(crate) reads: Arc<Reads>,
+    pub(crate) statuses: Arc<Statuses>,
+    pub(crate) repairs: Arc<Repairs>,
     bootstrap: Bootstrap,
+    /// Whether [`Node::enter`] has succeeded.
+    has_entered: AtomicBool,
 }
 
 impl Node {
@@ -90,20 +96,35 @@ impl Node {
         let context = Arc::new(Context::start(broker, options, directory, id, session)?);
         let shards = Arc::new(Shards::new(context.clone()));
         let router = Arc::new(Router::new(context.clone(), shards.clone()));
+        let statuses = Arc::new(Statuses::new(context.clone(), shards.clone()));
         let controller = Arc::new(Controller::new(
             context.clone(),
             shards.clone(),
             router.clone(),
+            statuses.clone(),
         ));
         let replicas = Replicas::new(
             context.clone(),
             shards.clone(),
             router.clone(),
             controller.clone(),
+            statuses.clone(),
         );
         let node = Arc::new(Self {
             bootstrap: Bootstrap::new(context.clone(), shards.clone()),
-            reads: Arc::new(Reads::new(context.clone(), shards.clone(), router.clone())),
+            reads: Arc::new(Reads::new(
+                context.clone(),
+                shards.clone(),
+                router.clone(),
+                statuses.clone(),
+            )),
+            repairs: Arc::new(Repairs::new(
+                context.clone(),
+                shards.clone(),
+                statuses.clone(),
+            )),
+            statuses,
+            has_entered: AtomicBool::new(false),
             context,
             shards,
             router,
@@ -142,13 +163,16 @@ impl Node {
     /// Founds, joins or rejoins the cluster. Returns when all replicas that are placed on this
     /// broker have caught up.
     pub(crate) async fn enter(self: &Arc<Self>) -> Result<()> {
+        self.context.spawn(self.statuses.clone().watch_disk());
         self.bootstrap.join_catalog().await?;
+        self.context.spawn(self.statuses.clone().publish_always());
         for shard in CATALOG..=*data_shards().end() {
             self.context.spawn(self.router.clone().send_all(shard));
             self.context.spawn(self.router.clone().watch_leader(shard));
         }
         self.context.spawn(self.reads.clone().send_all());
         self.context.spawn(self.replicas.clone().watch_failures());
+        self.context.spawn(self.repairs.clone().repair_always());
         let catalog = self.shards.catalog();
         self.replicas.spawn_tasks(&catalog);
         // The group members of the previous process are gone. Without a majority, disconnecting
@@ -192,7 +216,65 @@ impl Node {
             let (context, shards) = (self.context.clone(), self.shards.clone());
             self.context.spawn(enforce_disk_limit(context, shards));
         }
+        self.context.spawn(self.repairs.clone().scan_always());
+        self.has_entered.store(true, Ordering::Release);
+        self.statuses.publish();
         Ok(())
+    }
+
+    /// Fails with what this broker is waiting for, or with the error of a replica that has stopped.
+    /// This waits neither for the network nor for the disk.
+    pub(crate) fn ensure_ready(&self) -> Result<()> {
+        self.shards.ensure_running()?;
+        let Some(obstacle) = self.obstacle() else {
+            return Ok(());
+        };
+        bail!(Unavailable, "the broker is not ready: {obstacle}");
+    }
+
+    /// Sends an event whenever this broker waits for something else, until it has entered.
+    #[cfg(not(test))]
+    pub(crate) async fn report_waiting(self: Arc<Self>) {
+        let (broker, mut reported) = (self.context.options.member.number, None);
+        loop {
+            Types::sleep(self.context.timing().liveness_timeout()).await;
+            if self.has_entered.load(Ordering::Acquire) {
+                return;
+            }
+            let reason = self.obstacle();
+            if reason != reported {
+                tracing::info!(broker, reason, "the broker is waiting");
+            }
+            reported = reason;
+        }
+    }
+
+    fn obstacle(&self) -> Option<String> {
+        let has_entered = self.has_entered.load(Ordering::Acquire);
+        if !self.shards.catalog().is_member() {
+            return Some(match has_entered {
+                true => "it was removed from its cluster".to_owned(),
+                false => self.bootstrap.obstacle(),
+            });
+        }
+        let cluster = self.statuses.describe_now();
+        if let Some(shard) = cluster.all_shards().find(|shard| shard.leader.is_none()) {
+            let mut causes = cluster.link_problems();
+            let number = shard.number;
+            causes.insert(
+                0,
+                format!("shard {number} needs a majority to elect a leader"),
+            );
+            return Some(causes.join("; "));
+        }
+        if has_entered {
+            // While a replica catches up, the broker serves its partitions from the leader.
+            return None;
+        }
+        let shards: Vec<_> = self.replicas.unready_shards().collect();
+        Some(format!(
+            "its replicas of the shards {shards:?} are catching up"
+        ))
     }
 
     /// Stops all work of the node. Nothing is written after this has returned.
@@ -219,6 +301,18 @@ impl Node {
             // Each request gets a task, because some take long: a vote has to reach the disk.
             Types::spawn(self.clone().handle(incoming, request));
         }
+    }
+
+    fn respond_to_read(&self, incoming: &Incoming, response: Option<Result<ReadResponse>>) {
+        let has_records = matches!(&response, Some(Ok(read)) if !read.batches.is_empty());
+        let lane = if has_records {
+            Lane::Fetch
+        } else {
+            Lane::Control
+        };
+        self.context
+            .rpc
+            .respond(incoming, lane, Some(Mirrored(response)));
     }
 
     /// Handles a request. If there is no response, the sender times out and retries.
@@ -262,14 +356,7 @@ impl Node {
                 );
             }
             Request::Read(request) => {
-                let response = self.reads.answer(request).await;
-                let has_records = matches!(&response, Some(Ok(read)) if !read.batches.is_empty());
-                let lane = if has_records {
-                    Lane::Fetch
-                } else {
-                    Lane::Control
-                };
-                rpc.respond(&incoming, lane, Some(Mirrored(response)));
+                self.respond_to_read(&incoming, self.reads.answer(request).await);
             }
             Request::Compacted(number, keys) => {
                 if self.shards.has_replica(number) {
@@ -277,13 +364,15 @@ impl Node {
                     rpc.respond(&incoming, Lane::Control, response.ok());
                 }
             }
-            Request::IsMoving(number) => {
-                let leader = self
-                    .shards
-                    .get(number)
-                    .filter(|shard| shard.raft.is_leader());
-                let response = leader.map(|shard| shard.is_moving(&self.shards.wanted(number)));
-                rpc.respond(&incoming, Lane::Control, response);
+            Request::ReadReplica(request) => {
+                self.respond_to_read(&incoming, self.reads.answer_from_replica(request).await);
+            }
+            Request::Status(status) => {
+                rpc.respond(
+                    &incoming,
+                    Lane::Control,
+                    Some(self.statuses.respond(*status)),
+                );
             }
             Request::Digest(number) => {
                 let Some(shard) = self.shards.get(number) else {
@@ -303,7 +392,7 @@ impl Node {
                 rpc.respond(&incoming, Lane::Control, Some(Mirrored(response)));
             }
             Request::Describe => {
-                let response = self.controller.describe().await;
+                let response = self.statuses.describe().await;
                 rpc.respond(&incoming, Lane::Control, Some(response));
             }
             Request::Greet => {
@@ -338,7 +427,7 @@ impl Node {
                 rpc.respond(&incoming, Lane::Control, response);
             }
             Request::Remove(number) => {
-                let response = self.controller.remove(number).await;
+                let response = self.controller.try_remove(number).await;
                 rpc.respond(&incoming, Lane::Control, Some(Mirrored(response)));
             }
             Request::Copy(topic_id, partition, from) => {
@@ -350,6 +439,12 @@ impl Node {
                     })
                 };
                 let copied = on_disk(read).await;
+                if let Err(error) = &copied
+                    && error.kind() == ErrorKind::Corrupt
+                {
+                    // The other broker asks again, and gets the records after the repair.
+                    self.context.damage.note((topic_id, partition), error);
+                }
                 let result = copied.as_ref().map(drop).map_err(Error::clone);
                 let shard = shard_of(topic_id, partition);
                 self.context

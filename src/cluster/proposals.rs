@@ -13,7 +13,7 @@ use crate::cluster::types::Types;
 use crate::coordinator;
 use crate::replication::{Command, Done};
 use crate::wait::{Watermark, sleep_until};
-use crate::{Error, Result};
+use crate::{Error, ErrorKind, Result};
 use openraft::alias::InstantOf;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
@@ -269,26 +269,25 @@ impl ProposalQueue {
         self.events.increment();
     }
 
-    /// Fails the commands that have waited for longer than `timeout`.
-    pub(crate) fn fail_overdue(&self, timeout: Duration) {
-        self.fail(
-            timeout,
-            error!(
-                Unavailable,
-                "no majority of the brokers has responded for {timeout:?}"
-            ),
-        );
+    /// Fails the commands that have waited for longer than `timeout`. `causes` returns what is
+    /// known to be wrong, for the message.
+    pub(crate) fn fail_overdue(&self, timeout: Duration, causes: impl FnOnce() -> Vec<String>) {
+        self.fail(timeout, || {
+            let mut message = format!("no majority of the brokers has responded for {timeout:?}");
+            message.extend(causes().iter().map(|cause| format!(" ({cause})")));
+            Error::new(ErrorKind::Unavailable, message)
+        });
     }
 
     /// Fails all pending commands, and refuses new ones.
     pub(crate) fn close(&self, reason: Error) {
         self.queue.lock().closed.get_or_insert(reason.clone());
-        self.fail(Duration::ZERO, reason);
+        self.fail(Duration::ZERO, || reason);
     }
 
     /// Fails the commands that have waited for `age` without progress. Those in flight get
     /// `OutcomeUnknown`.
-    fn fail(&self, age: Duration, reason: Error) {
+    fn fail(&self, age: Duration, reason: impl FnOnce() -> Error) {
         let mut queue = self.queue.lock();
         let moved_at = queue.moved_at;
         let is_late = |at: InstantOf<Types>| {
@@ -309,6 +308,7 @@ impl ProposalQueue {
         if sent.is_none() && late.is_empty() {
             return;
         }
+        let reason = reason();
         let unchanged = Error::new(reason.kind(), format!("{reason}: nothing was changed"));
         queue.failing = Some(unchanged.clone());
         drop(queue);

@@ -9,9 +9,9 @@ use crate::cluster::context::{Context, RETRY_PAUSE};
 use crate::cluster::message::{Query, ReadRequest, ReadResponse, Request};
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::router::Router;
-use crate::cluster::rpc::{REQUEST_TIMEOUT, timeout_for};
 use crate::cluster::shard::Shard;
 use crate::cluster::shards::Shards;
+use crate::cluster::status::Statuses;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{Types, on_disk};
 use crate::log::{FetchLimits, Log, LogReader, Offsets};
@@ -39,6 +39,7 @@ pub(crate) struct Reads {
     context: Arc<Context>,
     shards: Arc<Shards>,
     router: Arc<Router>,
+    statuses: Arc<Statuses>,
     /// The reads that other threads have begun. `None`: the node has stopped.
     queue: Mutex<Option<VecDeque<Read>>>,
     /// Counts the queued reads.
@@ -79,11 +80,17 @@ impl<T: for<'a> From<&'a ReadResponse>> Pending<T> for Response {
 
 /// The side of the reader.
 impl Reads {
-    pub(crate) fn new(context: Arc<Context>, shards: Arc<Shards>, router: Arc<Router>) -> Self {
+    pub(crate) fn new(
+        context: Arc<Context>,
+        shards: Arc<Shards>,
+        router: Arc<Router>,
+        statuses: Arc<Statuses>,
+    ) -> Self {
         Self {
             context,
             shards,
             router,
+            statuses,
             queue: Mutex::new(Some(VecDeque::new())),
             arrived: Watermark::default(),
             stalled: Mutex::default(),
@@ -173,10 +180,14 @@ impl Reads {
             return self.answer(request).await;
         }
         let timeout = match request.query {
-            Query::Offsets(_) => 2 * REQUEST_TIMEOUT,
+            Query::Offsets(_) => 2 * self.context.request_timeout(),
             // A single batch can be much larger than the limit, so the timeout has to grow.
             Query::Fetch { .. } => {
-                self.wait_max() + timeout_for(FETCH_BYTES_MAX << failure_count.min(6))
+                self.wait_max()
+                    + self
+                        .context
+                        .timing()
+                        .timeout_for(FETCH_BYTES_MAX << failure_count.min(6))
             }
         };
         let leader = self.router.leader_of(shard).await?;
@@ -203,7 +214,7 @@ impl Reads {
     }
 
     fn wait_max(&self) -> Duration {
-        WAIT_HEARTBEATS * self.context.options.heartbeat
+        WAIT_HEARTBEATS * self.context.timing().heartbeat
     }
 }
 
@@ -218,10 +229,76 @@ impl Reads {
             return None;
         }
         match self.read(&shard, request).await {
+            Err(error) if error.kind() == ErrorKind::Corrupt => {
+                let key = (request.topic_id, request.partition);
+                self.context.damage.note(key, &error);
+                self.read_elsewhere(&shard, request, error).await
+            }
             // The catalog of this broker may be behind, or the replica may be about to stop.
             Err(error) if !error.is_permanent() && error.kind() != ErrorKind::Io => None,
             result => result.transpose(),
         }
+    }
+
+    /// Passes a read on to the other replicas, because this leader has found `damage`. That is the
+    /// result if none of them can serve the read. `None`: the read has to be repeated.
+    async fn read_elsewhere(
+        &self,
+        shard: &Shard,
+        request: ReadRequest,
+        damage: Error,
+    ) -> Option<Result<ReadResponse>> {
+        if !shard.pass_read_barrier().await {
+            return None;
+        }
+        let (machine, key) = (shard.machine.clone(), (request.topic_id, request.partition));
+        let end = on_disk(move || machine.offsets_of(key).end).await;
+        let timeout = self.context.timing().timeout_for(FETCH_BYTES_MAX);
+        let (request, mut result) = (Request::ReadReplica(request), Some(Err(damage)));
+        for address in self.statuses.verified_replicas(shard.number) {
+            let response = self
+                .context
+                .rpc
+                .call(&address, Lane::Control, &request, timeout);
+            match response.await.ok().and_then(|Mirrored(result)| result) {
+                Some(Ok::<ReadResponse, Error>(read))
+                    if !read.batches.is_empty() || read.offsets.log_end >= end =>
+                {
+                    return Some(Ok(read));
+                }
+                Some(Err(error)) if error.kind() == ErrorKind::Corrupt => {}
+                // The replica is behind or busy, and may have the records a moment later.
+                _ => result = None,
+            }
+        }
+        result
+    }
+
+    /// Answers a read that the leader has passed on. `None`: this broker has no replica in use.
+    pub(crate) async fn answer_from_replica(
+        &self,
+        request: ReadRequest,
+    ) -> Option<Result<ReadResponse>> {
+        let key = (request.topic_id, request.partition);
+        let number = shard_of(request.topic_id, request.partition);
+        let is_usable = || self.shards.has_replica(number) && self.shards.failure(number).is_none();
+        if !is_usable() {
+            return None;
+        }
+        let (metadata, broker) = (self.context.metadata.clone(), self.context.broker.clone());
+        let read = move || {
+            metadata.with_partition(&broker.upgrade()?, key, |log| {
+                read_log(&log.0, request.query)
+            })
+        };
+        let result = on_disk(read).await;
+        if let Err(error) = &result
+            && error.kind() == ErrorKind::Corrupt
+        {
+            self.context.damage.note(key, error);
+        }
+        // The replica may have been deleted during the read.
+        result.transpose().filter(|_| is_usable())
     }
 
     async fn read(&self, shard: &Shard, request: ReadRequest) -> Result<Option<ReadResponse>> {

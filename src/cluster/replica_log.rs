@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::sync::Arc;
 
+/// A partition, by the id of its topic and its number.
+pub(crate) type PartitionKey = (u128, u32);
+
 /// The fields of a batch's header by which replicas find out whether they have the same batch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BatchSummary {

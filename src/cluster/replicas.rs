@@ -10,10 +10,10 @@ use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::raft::state_machine::initial_state;
 use crate::cluster::replica_log::ReplicaLog;
 use crate::cluster::router::Router;
-use crate::cluster::rpc::REQUEST_TIMEOUT;
 use crate::cluster::shard::Shard;
 use crate::cluster::shards::Shards;
 use crate::cluster::state::State;
+use crate::cluster::status::Statuses;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{Types, on_disk};
 use crate::disk::Directory;
@@ -42,6 +42,7 @@ pub(crate) struct Replicas {
     shards: Arc<Shards>,
     router: Arc<Router>,
     controller: Arc<Controller>,
+    statuses: Arc<Statuses>,
 }
 
 impl Replicas {
@@ -50,12 +51,14 @@ impl Replicas {
         shards: Arc<Shards>,
         router: Arc<Router>,
         controller: Arc<Controller>,
+        statuses: Arc<Statuses>,
     ) -> Self {
         Self {
             context,
             shards,
             router,
             controller,
+            statuses,
         }
     }
 
@@ -64,9 +67,13 @@ impl Replicas {
         let placement = self.context.metadata.placement();
         // The founder places each shard after it has initialized it.
         let is_placed = data_shards().all(|number| placement.brokers.contains_key(&number));
-        is_placed
-            && (CATALOG..=*data_shards().end())
-                .all(|number| self.shards.has_replica(number) || !self.is_placed_here(number))
+        is_placed && self.unready_shards().next().is_none()
+    }
+
+    /// The shards that are placed on this broker, and whose replica has not caught up yet.
+    pub(crate) fn unready_shards(&self) -> impl Iterator<Item = u32> {
+        (CATALOG..=*data_shards().end())
+            .filter(|number| !self.shards.has_replica(*number) && self.is_placed_here(*number))
     }
 
     /// Whether the placement gives this broker a replica of a shard.
@@ -186,7 +193,12 @@ impl Replicas {
             if !self
                 .context
                 .rpc
-                .call(&leader, Lane::Control, &request, 2 * REQUEST_TIMEOUT)
+                .call(
+                    &leader,
+                    Lane::Control,
+                    &request,
+                    2 * self.context.request_timeout(),
+                )
                 .await
                 .unwrap_or(false)
             {
@@ -267,7 +279,12 @@ impl Replicas {
                 if self
                     .context
                     .rpc
-                    .call::<Option<String>>(&leader, Lane::Control, &request, REQUEST_TIMEOUT)
+                    .call::<Option<String>>(
+                        &leader,
+                        Lane::Control,
+                        &request,
+                        self.context.request_timeout(),
+                    )
                     .await
                     .is_err()
                 {
@@ -281,7 +298,7 @@ impl Replicas {
             if !shard.is_ready.load(Ordering::Acquire) {
                 self.become_ready(&shard).await;
             } else if Types::now() - compared_at
-                >= COMPARE_HEARTBEATS * self.context.options.heartbeat
+                >= COMPARE_HEARTBEATS * self.context.timing().heartbeat
             {
                 compared_at = Types::now();
                 if let Err(error) = self.compare_with_leader(&shard).await {
@@ -351,10 +368,12 @@ impl Replicas {
             shard.leader_digest().await
         } else if let Some(leader) = self.router.leader_of(number).await {
             let request = Request::Digest(number);
-            let response = self
-                .context
-                .rpc
-                .call(&leader, Lane::Control, &request, REQUEST_TIMEOUT);
+            let response = self.context.rpc.call(
+                &leader,
+                Lane::Control,
+                &request,
+                self.context.request_timeout(),
+            );
             response.await.ok().flatten()
         } else {
             None
@@ -409,7 +428,7 @@ impl Replicas {
                     }
                     proposals.close(error);
                 }
-                proposals.fail_overdue(PROPOSAL_TIMEOUT);
+                proposals.fail_overdue(PROPOSAL_TIMEOUT, || self.statuses.latest().problems());
             }
         }
     }

@@ -5,7 +5,6 @@ use crate::broker::{Leaders, Leadership};
 use crate::cluster::command::Proposal;
 use crate::cluster::context::{Context, RETRY_PAUSE};
 use crate::cluster::message::Request;
-use crate::cluster::rpc::{REQUEST_TIMEOUT, timeout_for};
 use crate::cluster::shard::Shard;
 use crate::cluster::shards::Shards;
 use crate::cluster::state::Session;
@@ -56,7 +55,7 @@ impl Router {
                         None => Types::sleep(RETRY_PAUSE).await,
                         // The local replica completes the proposal when it applies the entry.
                         Some(_) if self.shards.has_replica(shard) => {
-                            Types::sleep(timeout_for(proposal.0.len())).await
+                            Types::sleep(self.context.timing().timeout_for(proposal.0.len())).await
                         }
                         Some(session) => proposals.complete(session),
                     }
@@ -85,7 +84,7 @@ impl Router {
             &leader,
             Lane::Records,
             &request,
-            timeout_for(2 * proposal.0.len()),
+            self.context.timing().timeout_for(2 * proposal.0.len()),
         );
         if let Select2::First(Ok(Some(session))) =
             Types::select2(response, self.wait_for_next_leader(number, &leader)).await
@@ -99,7 +98,7 @@ impl Router {
     /// Waits until a shard has another leader than the one at this address.
     pub(crate) async fn wait_for_next_leader(&self, number: u32, address: &str) {
         loop {
-            Types::sleep(REQUEST_TIMEOUT).await;
+            Types::sleep(self.context.request_timeout()).await;
             self.forget_leader(number);
             if self
                 .leader_of(number)
@@ -133,7 +132,12 @@ impl Router {
             let response = self
                 .context
                 .rpc
-                .call::<Option<String>>(&address, Lane::Control, &request, REQUEST_TIMEOUT)
+                .call::<Option<String>>(
+                    &address,
+                    Lane::Control,
+                    &request,
+                    self.context.request_timeout(),
+                )
                 .await;
             if let Ok(Some(leader)) = response {
                 return Some(leader);
@@ -166,7 +170,12 @@ impl Router {
         let request = Request::Join(shard.number, shard.id, self.context.options.member.clone());
         self.context
             .rpc
-            .call::<Option<String>>(&leader, Lane::Control, &request, REQUEST_TIMEOUT)
+            .call::<Option<String>>(
+                &leader,
+                Lane::Control,
+                &request,
+                self.context.request_timeout(),
+            )
             .await
             .map(drop)
     }
@@ -182,6 +191,7 @@ impl Router {
                     leader,
                     epoch,
                     replicas,
+                    ..Leadership::default()
                 },
             )
         };
@@ -194,6 +204,7 @@ impl Router {
             controller,
             controller_epoch,
             shards: data_shards().map(describe).collect(),
+            ..Leaders::default()
         }
     }
 
@@ -250,10 +261,12 @@ impl Router {
 
     async fn ask_for_leadership(&self, number: u32) -> Option<LeaderAndEpoch> {
         let (address, request) = (self.leader_of(number).await?, Request::Leadership(number));
-        let response = self
-            .context
-            .rpc
-            .call(&address, Lane::Control, &request, REQUEST_TIMEOUT);
+        let response = self.context.rpc.call(
+            &address,
+            Lane::Control,
+            &request,
+            self.context.request_timeout(),
+        );
         // Only the leader responds.
         response
             .await

@@ -11,6 +11,7 @@ use crate::Result;
 use crate::cluster::codec::{Wire, decode, encode};
 use crate::cluster::events::{Peers, Strangers};
 use crate::cluster::message::Request;
+use crate::cluster::timing::Timing;
 use crate::cluster::transport::{Inbox, Lane, Transport};
 use crate::cluster::types::{ClusterId, Types};
 use crate::wait::Watermark;
@@ -28,7 +29,7 @@ use std::time::Duration;
 const REQUESTS_MAX: usize = 10_000;
 /// The first byte of each frame. Brokers with different versions refuse each other. A change that
 /// earlier brokers can live with raises [`LEVEL`](super::types::LEVEL) instead.
-const VERSION: u8 = 8;
+const VERSION: u8 = 9;
 
 /// The header of each frame. It changes only with [`VERSION`], so it is encoded without names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +80,7 @@ impl Header {
 }
 
 pub(crate) struct Rpc {
+    pub(crate) timing: Timing,
     transport: Arc<dyn Transport>,
     /// Empty until this broker founds or joins a cluster. It never changes afterwards.
     cluster: OnceLock<ClusterId>,
@@ -101,19 +103,6 @@ struct PendingCall {
     /// The cluster that the response has to come from. `None`: any broker may respond.
     cluster: Option<ClusterId>,
     response: OneshotSenderOf<Types, Result<Vec<u8>>>,
-}
-
-/// The time allowed for sending `bytes`. Links have to carry at least a megabyte per second.
-fn transfer_time(bytes: usize) -> Duration {
-    Duration::from_micros(bytes as u64)
-}
-
-/// The timeout of requests that carry no records.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The timeout of a request that transfers `bytes`.
-pub(crate) fn timeout_for(bytes: usize) -> Duration {
-    REQUEST_TIMEOUT + transfer_time(bytes)
 }
 
 /// A request of another broker.
@@ -147,15 +136,17 @@ impl Rpc {
         transport: Arc<dyn Transport>,
         broker: Option<u32>,
         first_number: u64,
+        timing: Timing,
     ) -> Result<Arc<Self>> {
         let rpc = Arc::new(Self {
+            timing,
             transport,
             cluster: OnceLock::new(),
             next_number: AtomicU64::new(first_number),
             open: Mutex::default(),
             requests: Mutex::default(),
             arrived: Watermark::default(),
-            peers: Peers::new(broker),
+            peers: Peers::new(broker, timing),
             strangers: Strangers::new(broker),
         });
         let weak = Arc::downgrade(&rpc);
@@ -247,7 +238,7 @@ impl Rpc {
             .filter(|pending| pending.lane == lane && pending.to == to)
             .map(|pending| pending.len)
             .sum();
-        let timeout = timeout + transfer_time(ahead);
+        let timeout = timeout + self.timing.transfer_time(ahead);
         self.open.lock().insert(
             header.number,
             PendingCall {

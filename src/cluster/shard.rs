@@ -6,17 +6,19 @@ use crate::cluster::catch_up::CatchUp;
 use crate::cluster::codec::{Mirrored, Wire};
 use crate::cluster::command::{Proposal, Sender};
 use crate::cluster::context::Context;
-use crate::cluster::message::{InstallResponse, RaftRequest, SnapshotChunk};
+use crate::cluster::message::{
+    InstallResponse, LeaderStatus, MemberStatus, RaftRequest, SnapshotChunk,
+};
 use crate::cluster::raft::hard_state::{Checkpoint, CheckpointFile, HardStateFile};
 use crate::cluster::raft::log_store::{JOURNAL, Journal};
-use crate::cluster::raft::network::{Addresses, Network};
+use crate::cluster::raft::network::Network;
 use crate::cluster::raft::snapshot::IncomingSnapshot;
 use crate::cluster::raft::state_machine::StateMachine;
 use crate::cluster::raft::{Raft, config, fatal};
-use crate::cluster::rpc::{Incoming, REQUEST_TIMEOUT};
+use crate::cluster::rpc::Incoming;
 use crate::cluster::state::{Digest, Session, Snapshot, SnapshotMeta, State};
 use crate::cluster::transport::Lane;
-use crate::cluster::types::{BrokerInfo, ClusterId, LIVENESS_TIMEOUT, LogId, Types, Vote, on_disk};
+use crate::cluster::types::{BrokerInfo, ClusterId, LogId, Types, Vote, on_disk};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::{Shared, SharedOptions};
 use crate::partition::Partition;
@@ -33,8 +35,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// A learner that lags by at most this many entries can become a voter.
-const LAG_MAX: u64 = 100;
+/// A replica that lags by at most this many entries is in sync. A learner can then become a voter.
+pub(crate) const LAG_MAX: u64 = 100;
 /// While the disk hangs, the leader repeats its requests. When this many bytes of them wait,
 /// further ones are dropped.
 const APPENDING_BYTES_MAX: usize = 128 << 20;
@@ -62,8 +64,7 @@ pub(crate) struct Shard {
     pub(crate) is_silent: AtomicBool,
     /// The replicas that have asked this leader to add them.
     pub(crate) joining: Mutex<BTreeMap<u64, BrokerInfo>>,
-    /// The addresses of the other replicas.
-    addresses: Addresses,
+
     pub(super) catch_up: Arc<CatchUp>,
     incoming_snapshot: IncomingSnapshot,
     checkpoint: Mutex<LastCheckpoint>,
@@ -77,8 +78,8 @@ struct LastCheckpoint {
     /// The bytes that had been appended to the journal. `None`: this process has written no
     /// checkpoint.
     appended_bytes: Option<u64>,
-    /// The index of the last checkpoint for which the journal was purged.
-    purged_for: Option<u64>,
+    /// The index of the last checkpoint for which the journal was purged, and the bytes it kept.
+    purged_for: Option<(u64, u64)>,
 }
 
 impl Shard {
@@ -188,14 +189,14 @@ impl Shard {
         };
         let (hard_state, journal, machine) = on_disk(open).await?;
         let id = hard_state.get().node;
-        let config = config(context.options.heartbeat)
+        let config = config(context.timing().heartbeat)
             .map_err(|error| Error::new(ErrorKind::InvalidInput, error.to_string()))?;
-        let addresses = Addresses::default();
+
         let network = Network {
             rpc: context.rpc.clone(),
             shard: number,
             chunk_bytes: sizes.snapshot_chunk_bytes,
-            addresses: addresses.clone(),
+            addresses: context.addresses.clone(),
             acknowledged: Arc::default(),
         };
         let raft = Raft::new(id, config, network, journal.clone(), machine.clone())
@@ -216,7 +217,6 @@ impl Shard {
             is_ready,
             is_silent: AtomicBool::new(false),
             joining: Mutex::default(),
-            addresses,
             catch_up: Arc::new(catch_up),
             incoming_snapshot: IncomingSnapshot::default(),
             checkpoint: Mutex::default(),
@@ -226,8 +226,9 @@ impl Shard {
 
     /// Fails if this replica has stopped, for example because a write has failed.
     pub(crate) fn ensure_running(&self) -> Result<()> {
+        use ErrorKind::{Diverged, NoSpace, Unsupported};
         match self.machine.failure() {
-            Some(error) if matches!(error.kind(), ErrorKind::Diverged | ErrorKind::Unsupported) => {
+            Some(error) if matches!(error.kind(), Diverged | Unsupported | NoSpace) => {
                 Err(error.clone())
             }
             Some(error) => Err(fatal(error)),
@@ -266,13 +267,16 @@ impl Shard {
     /// that are committed by now. Returns `false` if that was not possible.
     pub(crate) async fn pass_read_barrier(&self) -> bool {
         let confirmed = self.raft.ensure_linearizable(ReadPolicy::ReadIndex);
-        matches!(Types::timeout(REQUEST_TIMEOUT, confirmed).await, Ok(Ok(_)))
+        matches!(
+            Types::timeout(self.context.request_timeout(), confirmed).await,
+            Ok(Ok(_))
+        )
     }
 
     /// Whether this replica leads, and most voters have responded to it recently.
     pub(crate) fn has_majority(&self) -> bool {
         let metrics = self.metrics();
-        let is_heard = |node: &&u64| **node == self.id || is_alive(&metrics, **node);
+        let is_heard = |node: &&u64| **node == self.id || self.is_alive(&metrics, **node);
         let mut configs = metrics
             .membership_config
             .membership()
@@ -280,6 +284,43 @@ impl Shard {
             .iter();
         self.raft.is_leader()
             && configs.all(|voters| 2 * voters.iter().filter(is_heard).count() > voters.len())
+    }
+
+    /// Whether a node has responded to this leader recently.
+    pub(crate) fn is_alive(&self, metrics: &RaftMetrics<Types>, node: u64) -> bool {
+        let heard = metrics
+            .heartbeat
+            .as_ref()
+            .and_then(|heartbeat| heartbeat.get(&node).copied().flatten());
+        let timeout = self.context.timing().liveness_timeout();
+        heard.is_some_and(|heard| Types::now() - *heard < timeout)
+    }
+
+    /// What this leader knows of its followers. The shard is placed on the `wanted` brokers.
+    pub(crate) fn leader_status(&self, wanted: BTreeSet<u32>) -> LeaderStatus {
+        let metrics = self.metrics();
+        let committed = metrics.cluster_committed.map_or(0, |entry| entry.index + 1);
+        let members = metrics.membership_config.membership();
+        let describe = |(&node, member): (&u64, &BrokerInfo)| {
+            let matched = (metrics.replication.as_ref())
+                .and_then(|replication| replication.get(&node).copied().flatten());
+            let status = MemberStatus {
+                broker: member.number,
+                has_vote: members.voter_ids().any(|voter| voter == node),
+                is_alive: node == self.id || self.is_alive(&metrics, node),
+                matched: matched.map(|entry| entry.index + 1),
+            };
+            (node, status)
+        };
+        // Until a change of the voters is committed, the next leader may still need the old ones.
+        let is_changing =
+            metrics.membership_config.log_id() != metrics.committed_membership_config.log_id();
+        LeaderStatus {
+            committed,
+            is_moving: is_changing || self.is_moving(&wanted),
+            wanted,
+            members: members.nodes().map(describe).collect(),
+        }
     }
 
     pub(crate) fn metrics(&self) -> RaftMetrics<Types> {
@@ -300,14 +341,9 @@ impl Shard {
         let metrics = self.metrics();
         // After a failure the metrics are frozen, and another replica may lead by now.
         metrics.running_state.as_ref().ok()?;
-        Some(
-            metrics
-                .membership_config
-                .membership()
-                .get_node(&metrics.current_leader?)?
-                .address
-                .clone(),
-        )
+        let leader = metrics.current_leader?;
+        let member = metrics.membership_config.membership().get_node(&leader)?;
+        Some(self.context.addresses.of(leader, member))
     }
 
     /// Whether this replica is a voter, and the membership has its present address.
@@ -433,7 +469,7 @@ impl Shard {
 
     /// Whether the voters are going to change, because new replicas are still catching up. Only the
     /// leader knows. `wanted` has the numbers of the brokers that should have replicas.
-    pub(crate) fn is_moving(&self, wanted: &BTreeSet<u32>) -> bool {
+    fn is_moving(&self, wanted: &BTreeSet<u32>) -> bool {
         let metrics = self.metrics();
         let members = metrics.membership_config.membership();
         let all: BTreeMap<_, _> = members
@@ -447,7 +483,7 @@ impl Shard {
         let present: BTreeSet<_> = members.voter_ids().collect();
         let next = members
             .non_write_voter_ids()
-            .filter(|node| is_wanted(node) && is_alive(&metrics, *node))
+            .filter(|node| is_wanted(node) && self.is_alive(&metrics, *node))
             .collect();
         members.get_joint_config().len() > 1
             || !present.iter().all(is_wanted)
@@ -480,7 +516,7 @@ impl Shard {
     /// Writes checkpoints, and purges the entries that are no longer needed.
     pub(crate) async fn maintain_journal(&self) -> Result<()> {
         self.incoming_snapshot.clear_if_abandoned();
-        let (metrics, sizes) = (self.metrics(), self.context.options.sizes);
+        let (metrics, sizes) = (self.metrics(), self.context.journal_sizes());
         let (bytes, last) = (
             self.journal.appended_bytes(),
             self.checkpoint.lock().appended_bytes,
@@ -493,12 +529,13 @@ impl Shard {
             || bytes - last.unwrap_or(0) >= sizes.checkpoint_bytes
         {
             self.checkpoint.lock().appended_bytes = Some(bytes);
-            return self.raft.trigger().snapshot().await.map_err(fatal);
+            self.raft.trigger().snapshot().await.map_err(fatal)?;
         }
+        // Also after a new checkpoint was begun: under load, one may be due in each round.
         let purged_for = self.checkpoint.lock().purged_for;
         let Some(snapshot) = metrics
             .snapshot
-            .filter(|snapshot| Some(snapshot.index) != purged_for)
+            .filter(|snapshot| Some((snapshot.index, sizes.kept_bytes)) != purged_for)
         else {
             return Ok(());
         };
@@ -509,7 +546,7 @@ impl Shard {
         } else {
             let journal = self.journal.clone();
             let first_kept = on_disk(move || journal.first_of_last(sizes.kept_bytes)).await?;
-            self.checkpoint.lock().purged_for = Some(snapshot.index);
+            self.checkpoint.lock().purged_for = Some((snapshot.index, sizes.kept_bytes));
             snapshot.index.min(first_kept.saturating_sub(1))
         };
         if metrics.purged.is_none_or(|purged| purged.index < end) {
@@ -522,7 +559,7 @@ impl Shard {
     pub(crate) fn note_joining(&self, node: u64, member: BrokerInfo) {
         // Use the address at once: changing the membership needs a majority, which may need this
         // replica.
-        self.addresses.lock().insert(node, member.address.clone());
+        self.context.addresses.note(node, &member.address);
         self.joining.lock().insert(node, member);
     }
 
@@ -579,7 +616,7 @@ impl Shard {
             .cloned()
             .unwrap_or_default();
         let is_wanted = |node: &u64| wanted.contains(&all[node].number);
-        let is_alive = |node: &u64| *node == self.id || is_alive(&metrics, *node);
+        let is_alive = |node: &u64| *node == self.id || self.is_alive(&metrics, *node);
         // The number of the node's broker may belong to another, live node by now.
         let has_rival = |node: &u64| {
             all.iter().any(|(other, member)| {
@@ -658,7 +695,7 @@ impl Shard {
             .skip(self.number as usize)
             .take(choices);
         if let Some(next) = in_turn.find(|next| {
-            *next != self.id && is_alive(&metrics, *next) && has_nearly_all(&metrics, *next)
+            *next != self.id && self.is_alive(&metrics, *next) && has_nearly_all(&metrics, *next)
         }) {
             self.raft
                 .trigger()
@@ -844,15 +881,6 @@ impl Shard {
         }
         Ok(None)
     }
-}
-
-/// Whether a node has responded to this leader recently.
-pub(crate) fn is_alive(metrics: &RaftMetrics<Types>, node: u64) -> bool {
-    let heard = metrics
-        .heartbeat
-        .as_ref()
-        .and_then(|heartbeat| heartbeat.get(&node).copied().flatten());
-    heard.is_some_and(|heard| Types::now() - *heard < LIVENESS_TIMEOUT)
 }
 
 /// Whether a node has nearly all entries. If so, it has also copied all earlier records.

@@ -82,7 +82,10 @@ impl Shards {
             .membership()
             .nodes()
             .filter(|(node, _)| **node != self.context.id);
-        others.map(|(_, member)| member.address.clone()).collect()
+        let addresses = &self.context.addresses;
+        others
+            .map(|(node, member)| addresses.of(*node, member))
+            .collect()
     }
 
     /// The numbers of all brokers of the cluster.

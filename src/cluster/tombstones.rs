@@ -8,8 +8,8 @@
 use crate::Result;
 use crate::cluster::context::Context;
 use crate::cluster::message::Request;
-use crate::cluster::rpc::REQUEST_TIMEOUT;
-use crate::cluster::shard::{Shard, is_alive};
+
+use crate::cluster::shard::Shard;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{PURGES_LEVEL, on_disk};
 use crate::replication::{Command, Detached};
@@ -39,12 +39,12 @@ pub(crate) async fn purge_tombstones(context: &Arc<Context>, shard: &Shard) -> R
     let others = metrics.membership_config.nodes();
     for (node, member) in others.filter(|(node, _)| **node != shard.id) {
         let response = async {
-            if !is_alive(&metrics, *node) {
+            if !shard.is_alive(&metrics, *node) {
                 return None;
             }
-            let rpc = &context.rpc;
-            let call =
-                rpc.call::<Vec<u64>>(&member.address, Lane::Control, &request, REQUEST_TIMEOUT);
+            let (rpc, timeout) = (&context.rpc, context.request_timeout());
+            let address = context.addresses.of(*node, member);
+            let call = rpc.call::<Vec<u64>>(&address, Lane::Control, &request, timeout);
             call.await.ok().filter(|it| it.len() == candidates.len())
         };
         // A replica that does not respond is reported elsewhere.

@@ -15,10 +15,6 @@ use openraft::{EntryPayload, Membership};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::time::Duration;
-
-/// A broker counts as alive if it has responded within this time.
-pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The highest level of a cluster that this version of annals supports.
 ///

@@ -1,5 +1,6 @@
 //! Runs the handlers of the routes on blocking threads, within limits for work and memory.
 
+use super::startup::BrokerSlot;
 use crate::broker::Broker;
 use crate::{ErrorKind, Result};
 use axum::Json;
@@ -84,14 +85,14 @@ pub(super) fn to_json(value: &impl Serialize) -> Vec<u8> {
 
 /// The threads and the memory that all requests to one console share.
 pub(super) struct Workers {
-    broker: Broker,
+    broker: Arc<BrokerSlot>,
     requests: Semaphore,
     threads: Arc<Semaphore>,
     unsent_bytes: Arc<Semaphore>,
 }
 
 impl Workers {
-    pub(super) fn new(broker: Broker) -> Self {
+    pub(super) fn new(broker: Arc<BrokerSlot>) -> Self {
         Self {
             broker,
             requests: Semaphore::new(REQUESTS_MAX),
@@ -119,7 +120,11 @@ impl Workers {
     }
 
     fn run(&self, handler: Handler, parameters: &Parameters) -> Response {
-        let mut reply = match handler(&self.broker, parameters) {
+        let broker = match self.broker.get() {
+            Ok(broker) => broker,
+            Err(error) => return failure(StatusCode::SERVICE_UNAVAILABLE, error),
+        };
+        let mut reply = match handler(broker, parameters) {
             Ok(reply) => reply,
             Err(error) => return failure(status_of(error.kind()), error),
         };
@@ -154,6 +159,14 @@ pub(super) fn failure(status: StatusCode, error: impl Display) -> Response {
     }
     let error = error.to_string();
     (status, Json(Failure { error })).into_response()
+}
+
+/// The response to `/alive` or `/ready`.
+pub(super) fn probe(result: Result<()>) -> Response {
+    match result {
+        Ok(()) => Json(true).into_response(),
+        Err(error) => failure(StatusCode::SERVICE_UNAVAILABLE, error),
+    }
 }
 
 fn busy(reason: &str) -> Response {

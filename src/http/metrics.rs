@@ -2,11 +2,14 @@
 
 use super::handler::{Parameters, Reply};
 use super::overview::{broker_health, partition_health, partitions};
+use super::startup::ensure_ready;
 use crate::broker::Broker;
 use crate::group::OFFSETS_TOPIC;
 use crate::health::{Activity, Failure, Health, SyncTimes};
 use crate::partition::{Partition, PartitionStats};
 use crate::{ErrorKind, Result};
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet};
@@ -15,6 +18,8 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::{Registry, Unit};
 use std::fmt;
+
+const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// The metrics of a broker, for a registry of the host program.
 ///
@@ -28,6 +33,7 @@ use std::fmt;
 ///
 /// | name | labels | what it is |
 /// |---|---|---|
+/// | `annals_ready` | | 1 if `/ready` succeeds |
 /// | `annals_log_start_offset` | topic, partition | the offset of the first record |
 /// | `annals_log_end_offset` | topic, partition | the offset that the next record gets. Its rate is the number of records in a second |
 /// | `annals_durable_offset` | topic, partition | all records before this offset survive a power cut |
@@ -47,10 +53,28 @@ use std::fmt;
 /// | `annals_last_error_timestamp_seconds` | activity, kind, topic, partition | when the last error was. `/health` has its message |
 /// | `annals_undeleted_files` | | files with only deleted records that could not be removed |
 /// | `annals_sync_duration_seconds` | | a histogram of the times that syncs have taken |
+///
+/// In a cluster, each broker reports on all brokers, as it sees them. Shard 0 is the catalog.
+///
+/// | name | labels | what it is |
+/// |---|---|---|
+/// | `annals_cluster_problems` | | how much is wrong or unfinished. `/cluster` has the list. Alert if it stays above 0 |
+/// | `annals_cluster_tolerated_failures` | | how many more brokers can be lost. Alert if it stays at 0 |
+/// | `annals_cluster_broker_alive` | broker | 1 if the broker was heard recently |
+/// | `annals_cluster_broker_free_bytes` | broker | the free space on its disk |
+/// | `annals_cluster_broker_full` | broker | 1 if only the reserve is left, so that appends fail |
+/// | `annals_cluster_round_trip_seconds` | broker | the shortest of the last round trips to it |
+/// | `annals_cluster_shard_has_leader` | shard | 1 if the shard has a leader |
+/// | `annals_cluster_shard_leader` | shard | the number of the broker that leads it |
+/// | `annals_cluster_shard_term` | shard | Raft's term. Its increase counts the elections |
+/// | `annals_cluster_replica_in_sync` | shard, broker | 1 if the replica keeps up with its leader |
+/// | `annals_cluster_replica_stopped` | shard, broker | 1 if it has stopped after a failure |
+/// | `annals_cluster_replica_lag` | shard, broker | how many committed entries it lacks |
+/// | `annals_cluster_replica_damaged_partitions` | shard, broker | how many of its partitions wait for their repair |
 #[derive(Debug)]
 pub struct Metrics(Broker);
 
-type Labels = Vec<(&'static str, String)>;
+pub(super) type Labels = Vec<(&'static str, String)>;
 
 /// What is known about a partition at the time of a scrape.
 struct Sample {
@@ -156,6 +180,11 @@ impl Collector for Metrics {
         let help = "How many offsets the group is behind the end";
         let lags = self.lags(&groups.unwrap_or_default());
         encode_gauges(&mut encoder, "annals_group_lag", help, lags)?;
+        let help = "1 if the broker is open, and all shards of its cluster have a leader";
+        let ready = encoder.encode_descriptor("annals_ready", help, None, MetricType::Gauge)?;
+        ConstGauge::new(u64::from(ensure_ready(&self.0).is_ok())).encode(ready)?;
+        #[cfg(feature = "cluster")]
+        super::cluster::encode_metrics(&self.0, &mut encoder)?;
         match broker_health(&self.0) {
             Some(health) => encode_health(&mut encoder, &health),
             None => Ok(()),
@@ -234,7 +263,7 @@ fn encode_syncs(encoder: &mut DescriptorEncoder<'_>, syncs: &SyncTimes) -> fmt::
         .encode_histogram::<NoLabelSet>(syncs.sum.as_secs_f64(), syncs.count, &buckets, None)
 }
 
-fn encode_gauges(
+pub(super) fn encode_gauges(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,
@@ -262,6 +291,11 @@ pub(super) fn text(broker: &Broker, _: &Parameters) -> Result<Reply> {
     registry.register_collector(Box::new(Metrics::new(broker.clone())));
     let mut text = String::new();
     encode(&mut text, &registry).map_err(|_| error!(Io, "the metrics cannot be encoded"))?;
-    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    Ok(Reply::new(content_type, text.into_bytes()))
+    Ok(Reply::new(CONTENT_TYPE, text.into_bytes()))
+}
+
+/// Answers `/metrics` while the broker is being opened.
+pub(super) fn while_starting() -> Response {
+    let text = "# TYPE annals_ready gauge\nannals_ready 0\n# EOF\n";
+    ([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response()
 }

@@ -30,6 +30,9 @@
 //! | `/topics` | all topics, with their settings, and the offsets and health of their partitions |
 //! | `/groups` | all groups, with their members and their lag |
 //! | `/health` | the [`Health`](crate::Health) of the broker: failures and the times of syncs |
+//! | `/cluster` | the brokers, shards, replicas and problems of the cluster. `null` for a broker that works alone |
+//! | `/alive` | status 200, also while the broker is being opened. 503 if it was closed, or one of its replicas has stopped |
+//! | `/ready` | status 200 if the broker is open, and all shards of its cluster have a leader. Otherwise 503, with the reason |
 //! | `/records?topic=orders&count=20` | the last records of each partition. With `partition=0&from=42`, those from an offset on |
 //! | `/scan?topic=orders&text=refund` | a page of the records that match, merged by time, and a cursor for the next page |
 //! | `/content?topic=orders&partition=0&offset=42` | the whole value of a record, as bytes. With `part=key` its key, with `part=0` its first header |
@@ -63,6 +66,8 @@
 //!
 //! A router does not see connections. [`Console::serve`] limits these as well.
 
+#[cfg(feature = "cluster")]
+mod cluster;
 mod handler;
 mod hosts;
 mod metrics;
@@ -70,9 +75,11 @@ mod overview;
 mod records;
 mod scan;
 mod server;
+mod startup;
 
 pub use hosts::Host;
 pub use metrics::Metrics;
+pub use startup::Startup;
 
 use crate::broker::Broker;
 use axum::Router;
@@ -82,6 +89,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use handler::{Handler, Parameters, Workers};
+use startup::BrokerSlot;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,7 +100,7 @@ const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The name, the content type and the text of each file of the console.
-const FILES: [(&str, &str, &str); 11] = [
+const FILES: [(&str, &str, &str); 12] = [
     ("index.html", HTML, include_str!("page/index.html")),
     ("console.css", CSS, include_str!("page/console.css")),
     ("icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
@@ -103,6 +111,7 @@ const FILES: [(&str, &str, &str); 11] = [
     ("topics.js", SCRIPT, include_str!("page/topics.js")),
     ("groups.js", SCRIPT, include_str!("page/groups.js")),
     ("health.js", SCRIPT, include_str!("page/health.js")),
+    ("cluster.js", SCRIPT, include_str!("page/cluster.js")),
     ("console.js", SCRIPT, include_str!("page/console.js")),
 ];
 
@@ -141,7 +150,7 @@ pub fn router(broker: Broker) -> Router {
 #[doc = example!(end)]
 #[derive(Clone, Debug)]
 pub struct Console {
-    broker: Broker,
+    broker: Arc<BrokerSlot>,
     hosts: Vec<Host>,
     client_timeout: Duration,
 }
@@ -149,11 +158,23 @@ pub struct Console {
 impl Console {
     /// A console that answers requests for `localhost` and for IP addresses.
     pub fn new(broker: Broker) -> Self {
-        Self {
-            broker,
+        let (console, startup) = Self::starting();
+        startup.finish(broker);
+        console
+    }
+
+    /// A console that gets its broker later, so that probes are answered while that is opened.
+    ///
+    /// A broker of a cluster may wait long for the others. Meanwhile `/alive` succeeds, `/metrics`
+    /// has only `annals_ready 0`, and the other routes with data return the status 503.
+    pub fn starting() -> (Self, Startup) {
+        let broker = BrokerSlot::empty();
+        let console = Self {
+            broker: broker.clone(),
             hosts: Vec::new(),
             client_timeout: server::CLIENT_TIMEOUT,
-        }
+        };
+        (console, Startup(broker))
     }
 
     /// Also answers requests for this host, on any port.
@@ -175,10 +196,26 @@ impl Console {
     ///
     /// They need a tokio runtime, and read the disk on its threads for blocking work.
     pub fn router(self) -> Router {
-        let workers = Arc::new(Workers::new(self.broker));
+        let workers = Arc::new(Workers::new(self.broker.clone()));
         let route = |handler: Handler| {
             let workers = workers.clone();
             get(move |Query(parameters)| workers.respond(handler, parameters))
+        };
+        // Probes never block, so they do not wait for a thread behind other requests.
+        let probe = |check: fn(&BrokerSlot) -> crate::Result<()>| {
+            let broker = self.broker.clone();
+            get(move || std::future::ready(handler::probe(check(&broker))))
+        };
+        #[cfg(feature = "cluster")]
+        let cluster: Handler = cluster::describe;
+        #[cfg(not(feature = "cluster"))]
+        let cluster: Handler = |_, _| Ok(handler::Reply::json(&()));
+        let (broker, scraper) = (self.broker.clone(), workers.clone());
+        let scrape = move |Query(parameters)| async move {
+            match broker.get() {
+                Ok(_) => scraper.respond(metrics::text, parameters).await,
+                Err(_) => metrics::while_starting(),
+            }
         };
         let hosts = Arc::<[Host]>::from(self.hosts);
         Router::new()
@@ -186,10 +223,13 @@ impl Console {
             .route("/topics", route(overview::topics))
             .route("/groups", route(overview::groups))
             .route("/health", route(overview::health))
+            .route("/cluster", route(cluster))
+            .route("/alive", probe(BrokerSlot::ensure_alive))
+            .route("/ready", probe(BrokerSlot::ensure_ready))
             .route("/records", route(records::list))
             .route("/scan", route(records::scan))
             .route("/content", route(records::content))
-            .route("/metrics", route(metrics::text))
+            .route("/metrics", get(scrape))
             .route_layer(middleware::from_fn_with_state(hosts, protect))
     }
 

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 /// The cluster at one moment. A broker that works alone is a cluster of one.
 pub(crate) struct ClusterView {
     leaders: Leaders,
-    /// The brokers that run a Kafka server, by their numbers.
+    /// The brokers that are alive and run a Kafka server, by their numbers.
     pub(crate) endpoints: BTreeMap<i32, Endpoint>,
     pub(crate) this_broker: i32,
 }
@@ -29,6 +29,8 @@ pub(crate) struct Placement {
     pub(crate) leader: Option<i32>,
     pub(crate) epoch: i32,
     pub(crate) replicas: Vec<i32>,
+    /// Those of `replicas` that keep up with the leader.
+    pub(crate) in_sync: Vec<i32>,
 }
 
 impl ClusterView {
@@ -37,6 +39,7 @@ impl ClusterView {
         let leaders = broker.leaders()?;
         let this_broker = to_i32(leaders.this_broker);
         let others = leaders.client_addresses.iter();
+        let others = others.filter(|(number, _)| !leaders.offline.contains(number));
         let others = others.filter_map(|(number, it)| Some((to_i32(*number), it.parse().ok()?)));
         Ok(Self {
             endpoints: others.chain([(this_broker, own.clone())]).collect(),
@@ -56,6 +59,18 @@ impl ClusterView {
     /// All brokers, also those without a Kafka server.
     pub(crate) fn brokers(&self) -> Vec<i32> {
         self.leaders.brokers.iter().copied().map(to_i32).collect()
+    }
+
+    /// This includes the state of the catalog, which Kafka's tools know as the metadata quorum.
+    pub(crate) fn leaders(&self) -> &Leaders {
+        &self.leaders
+    }
+
+    /// Whether the broker had a Kafka server when it stopped responding.
+    pub(crate) fn is_offline(&self, broker: i32) -> bool {
+        let has_server = |number| self.leaders.client_addresses.contains_key(number);
+        let mut offline = self.leaders.offline.iter();
+        offline.any(|number| to_i32(*number) == broker && has_server(number))
     }
 
     /// How many replicas each partition has.
@@ -89,6 +104,7 @@ impl ClusterView {
             leader: leadership.leader.map(|it| self.reachable(it)),
             epoch: to_i32(leadership.epoch),
             replicas: leadership.replicas.iter().copied().map(to_i32).collect(),
+            in_sync: leadership.in_sync.iter().copied().map(to_i32).collect(),
         }
     }
 

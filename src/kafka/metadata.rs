@@ -136,17 +136,22 @@ fn describe_partition(
         leader,
         epoch,
         mut replicas,
+        in_sync,
     } = cluster.placement(topic, number);
-    // Clients look each replica up among the brokers. They take the first one for the preferred
-    // leader, and their tools would report an imbalance that nobody can change.
-    replicas.retain(|replica| cluster.endpoints.contains_key(replica));
+    // Clients look each replica up among the brokers, unless it is offline. They take the first one
+    // for the preferred leader, and their tools would report an imbalance that nobody can change.
+    replicas.retain(|it| cluster.endpoints.contains_key(it) || cluster.is_offline(*it));
     replicas.sort_by_key(|replica| Some(*replica) != leader);
+    let (offline, mut online): (Vec<i32>, Vec<i32>) =
+        replicas.iter().partition(|it| cluster.is_offline(**it));
+    online.retain(|replica| in_sync.contains(replica));
     message!(MetadataResponsePartition {
         error_code: leader.map_or(codes::LEADER_NOT_AVAILABLE, |_| codes::NONE),
         partition_index: to_i32(number),
         leader_id: leader.unwrap_or(-1),
         leader_epoch: epoch,
-        isr_nodes: replicas.clone(),
+        isr_nodes: online,
+        offline_replicas: offline,
         replica_nodes: replicas,
     })
 }
@@ -300,6 +305,7 @@ fn to_paged_partition(
         leader_epoch: partition.leader_epoch,
         replica_nodes: partition.replica_nodes,
         isr_nodes: partition.isr_nodes,
+        offline_replicas: partition.offline_replicas,
         eligible_leader_replicas: Some(Vec::new()),
         last_known_elr: Some(Vec::new()),
     })

@@ -3,6 +3,7 @@
 //! annals places replicas and elects leaders itself, and a broker has one directory. So a request
 //! for a change succeeds if it asks for what is the case already, and is refused otherwise.
 
+use crate::broker::QuorumMember;
 use crate::kafka::access::{Operation, Resource};
 use crate::kafka::call::Call;
 use crate::kafka::codes::{self, Answer, code, outcome};
@@ -201,7 +202,7 @@ pub(crate) async fn list_reassignments(
     })
 }
 
-/// The brokers and their leader. The catalog has no offsets, so these fields say nothing.
+/// The replicas of the catalog and their leader. The offsets are counts of entries.
 pub(crate) async fn describe_quorum(
     call: Call,
     request: DescribeQuorumRequest,
@@ -211,12 +212,21 @@ pub(crate) async fn describe_quorum(
     let (cluster, codes::NONE) = (call.cluster(), error_code) else {
         return response;
     };
-    let voter = |replica_id| {
+    let (leaders, now) = (cluster.leaders(), call.broker().clock().timestamp());
+    let replica = |member: &QuorumMember| {
+        let millis_ago = member
+            .silent_for
+            .and_then(|it| i64::try_from(it.as_millis()).ok());
+        let heard_at = millis_ago.map(|millis| now.as_millis().saturating_sub(millis));
+        let has_all = member.log_end.is_some() && member.log_end == leaders.quorum_committed;
         message!(ReplicaState {
-            replica_id,
-            log_end_offset: -1
+            replica_id: to_i32(member.broker),
+            log_end_offset: member.log_end.map_or(-1, to_i64),
+            last_fetch_timestamp: heard_at.unwrap_or(-1),
+            last_caught_up_timestamp: heard_at.filter(|_| has_all).unwrap_or(-1),
         })
     };
+    let (voters, observers): (Vec<_>, Vec<_>) = leaders.quorum.iter().partition(|it| it.has_vote);
     for wanted in request.topics {
         let describe = |partition_index| {
             if (&*wanted.topic_name, partition_index) != ("__cluster_metadata", 0) {
@@ -226,8 +236,11 @@ pub(crate) async fn describe_quorum(
                 });
             }
             message!(PartitionData {
-                leader_id: cluster.coordinator().unwrap_or(-1),
-                current_voters: cluster.brokers().into_iter().map(voter).collect(),
+                leader_id: leaders.controller.map_or(-1, to_i32),
+                leader_epoch: to_i32(leaders.controller_epoch),
+                high_watermark: leaders.quorum_committed.map_or(-1, to_i64),
+                current_voters: voters.iter().copied().map(replica).collect(),
+                observers: observers.iter().copied().map(replica).collect(),
             })
         };
         let numbers = wanted.partitions.iter().map(|it| it.partition_index);

@@ -810,7 +810,11 @@ impl Partition {
     /// # Errors
     /// As for [`Partition::verify`].
     pub fn verify_with_progress(&self, mut progress: impl FnMut(u64)) -> Result<Vec<Damage>> {
-        self.with_log(|log| repair::verify(log, &mut progress))
+        let damage = self.with_log(|log| repair::verify(log, &mut progress))?;
+        if let (Target::Routed(routed), Some(first)) = (&self.0, damage.first()) {
+            routed.report_damage(&first.clone().into());
+        }
+        Ok(damage)
     }
 
     /// Copies all good records of a damaged partition to a new partition.

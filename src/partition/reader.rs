@@ -387,7 +387,7 @@ impl RoutedReader {
         let partition = self.partition.clone();
         loop {
             let from = self.position;
-            let step = partition.with_replica(|log| self.read_replica(log))?;
+            let step = partition.with_intact_replica(|log| self.read_replica(log))?;
             let step = match step {
                 Some(Step::Fetch) | None if self.position < self.until => {
                     self.read_leader(at_end)?
@@ -419,7 +419,6 @@ impl RoutedReader {
             // The replica is behind, or the position is beyond the end of the log.
             return Ok(Step::Fetch);
         }
-        self.fetch = None;
         // A reader that has failed, or belongs to an earlier replica, is not used again.
         let kept = self.local.take().filter(|reader| reader.reads(log));
         let mut reader = kept.unwrap_or_else(|| {
@@ -432,6 +431,8 @@ impl RoutedReader {
         reader.ignore_purges();
         let records = reader.next_before(self.until)?;
         self.partition.purges.raise(log.allowed_purges());
+        // Not before the read: after damage, the fetch has to stay in flight.
+        self.fetch = None;
         let has_moved = self.position != reader.next_offset();
         self.position = reader.next_offset();
         self.replaced_to = self.replaced_to.max(reader.replaced_to());

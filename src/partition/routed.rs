@@ -82,6 +82,9 @@ pub(crate) trait Route: Send + Sync {
     /// For [`OffsetQuery::Last`], it may name an offset behind the last record.
     fn offsets(&self, query: OffsetQuery) -> Receipt<Offsets>;
 
+    /// Tells that a read of the replica has failed with `Corrupt`, so that it gets repaired.
+    fn report_damage(&self, _error: &Error) {}
+
     /// `false` while queries get no response. Callers that can do without one do not wait then.
     fn is_responsive(&self) -> bool;
 
@@ -353,7 +356,7 @@ impl Routed {
 
     /// Asks the replica if there is one, and otherwise the leader.
     pub(super) fn nearest_offsets(self: &Arc<Self>, query: OffsetQuery) -> Receipt<Offsets> {
-        let local = self.with_replica(|log| log.offsets(query, REPLICA_LEVEL));
+        let local = self.with_intact_replica(|log| log.offsets(query, REPLICA_LEVEL));
         local
             .transpose()
             .map_or_else(|| self.offsets(query), Receipt::done)
@@ -416,6 +419,25 @@ impl Routed {
         Ok(None)
     }
 
+    /// Like [`Routed::with_replica`], for a read that the leader can serve as well. The result is
+    /// also `None` if the read has met damage.
+    pub(super) fn with_intact_replica<T>(
+        &self,
+        act: impl FnMut(&Arc<Log>) -> Result<T>,
+    ) -> Result<Option<T>> {
+        match self.with_replica(act) {
+            Err(error) if error.kind() == ErrorKind::Corrupt => {
+                self.report_damage(&error);
+                Ok(None)
+            }
+            result => result,
+        }
+    }
+
+    pub(super) fn report_damage(&self, error: &Error) {
+        self.route.report_damage(error);
+    }
+
     /// Like [`Routed::with_replica`], for work that only the files of a replica allow.
     pub(super) fn with_required_replica<T>(
         &self,
@@ -441,7 +463,8 @@ impl Routed {
     /// Fetches from the replica if that can serve the offset, and otherwise from the leader.
     pub(super) fn fetch(self: &Arc<Self>, from: u64, limits: FetchLimits) -> Receipt<Fetched> {
         let level = REPLICA_LEVEL;
-        let local = self.with_replica(|log| log.fetch(from, FetchLimits { level, ..limits }));
+        let local =
+            self.with_intact_replica(|log| log.fetch(from, FetchLimits { level, ..limits }));
         match local {
             Ok(Some(fetched))
                 if self.can_serve(
@@ -503,7 +526,7 @@ impl Routed {
             Ok(offset < self.readable_end(isolation)
                 || log.poll_readable(offset, REPLICA_LEVEL, isolation, waker)?)
         };
-        if let Some(is_readable) = self.with_replica(poll)? {
+        if let Some(is_readable) = self.with_intact_replica(poll)? {
             return Ok(is_readable);
         }
         let watch = &mut self.watch.lock()[isolation as usize];

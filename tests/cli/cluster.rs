@@ -78,6 +78,24 @@ fn a_cluster_of_processes_survives_the_end_of_its_leader() {
         })
         .collect();
     brokers.iter_mut().flatten().for_each(wait_until_it_runs);
+    let check = |address: &str| {
+        Run::from(
+            tool("cluster")
+                .args(["check", address])
+                .args(TLS)
+                .output()
+                .unwrap(),
+        )
+    };
+    let started_at = Instant::now();
+    while check(&addresses[0]).code != Some(0) {
+        assert!(
+            started_at.elapsed() < Duration::from_secs(60),
+            "{}",
+            describe(&addresses[0])
+        );
+        thread::sleep(Duration::from_millis(100));
+    }
     let table = describe(&addresses[0]);
     assert_eq!(table.matches("follower").count(), 2, "{table}");
     assert!(table.contains("shard") && table.contains("shop"), "{table}");
@@ -97,13 +115,19 @@ fn a_cluster_of_processes_survives_the_end_of_its_leader() {
         let table = describe(other);
         if table
             .lines()
-            .any(|line| line.ends_with("leader") && !line.contains(&addresses[leader]))
+            .any(|line| line.ends_with("\tleader") && !line.contains(&addresses[leader]))
         {
             break;
         }
         assert!(killed_at.elapsed() < Duration::from_secs(30), "{table}");
         thread::sleep(Duration::from_millis(50));
     }
+    let is_missed =
+        |table: String| table.contains(&format!("{} does not respond", addresses[leader]));
+    while !is_missed(describe(other)) {
+        assert!(killed_at.elapsed() < Duration::from_secs(60));
+    }
+    refused("unhealthy", check(other));
     // Another one takes its place.
     let add = |name| {
         let mut add = tool("cluster");
@@ -165,4 +189,31 @@ fn a_cluster_of_processes_survives_the_end_of_its_leader() {
             .unwrap()
             .into(),
     );
+}
+
+#[test]
+fn a_broker_can_listen_at_another_address_than_it_is_reached_at() {
+    let dir = TempDir::new();
+    let serve = |arguments: &str| on(&dir.join("1"), &format!("serve --cluster {arguments}"));
+    refused(
+        "cluster-settings",
+        serve("1@0.0.0.0:7400").output().unwrap().into(),
+    );
+    let too_long = serve("1@127.0.0.1:7400 --round-trip-max 1h").output();
+    refused("cluster-settings", too_long.unwrap().into());
+    refused(
+        "address",
+        serve("1@203.0.113.7:7400").output().unwrap().into(),
+    );
+
+    let local = TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap();
+    let command = tool(&format!(
+        "serve --cluster 1@203.0.113.7:7400 --listen {local}"
+    ));
+    let mut broker = start(command, &dir.join("1"));
+    wait_until_it_runs(&mut broker);
+    assert!(describe(&local.to_string()).contains("203.0.113.7:7400\talive"));
 }

@@ -1,6 +1,8 @@
 //! `annals::http`: its routes, its defences, and the console in a real browser.
 
 mod browser;
+#[cfg(feature = "cluster")]
+mod cluster;
 mod console;
 mod hostile;
 mod routes;

@@ -161,6 +161,51 @@ fn any_broker_sends_clients_to_the_leader() {
 }
 
 #[test]
+fn a_broker_that_does_not_respond_is_offline_and_not_in_sync() {
+    let three = Three::start(3);
+    let wait_for_state = |what, brokers: &[i32], offline: &[i32]| {
+        wait_for(what, || {
+            let response = three.client(1).call(12, metadata("orders"));
+            let mut partition = response.topics.first()?.partitions.first()?.clone();
+            partition.isr_nodes.sort_unstable();
+            let is_listed = response.brokers.iter().map(|it| &it.node_id).eq(brokers);
+            let is_right = partition.isr_nodes == brokers
+                && partition.offline_replicas == offline
+                && partition.replica_nodes.len() == 3;
+            (is_listed && is_right).then_some(())
+        })
+    };
+    wait_for_state("all brokers", &[1, 2, 3], &[]);
+    three.cut_off.store(3, SeqCst);
+    wait_for_state("the loss of broker 3", &[1, 2], &[3]);
+
+    three.client(1).call(7, admin::create("more", 1, &[]));
+    wait_for("broker 3 to be behind in the quorum", || {
+        let topic = message!(describe_quorum_request::TopicData {
+            topic_name: "__cluster_metadata".into(),
+            partitions: vec![Default::default()],
+        });
+        let request = message!(DescribeQuorumRequest {
+            topics: vec![topic]
+        });
+        let quorum = three
+            .client(1)
+            .call(1, request)
+            .topics
+            .remove(0)
+            .partitions
+            .remove(0);
+        let has_all = quorum
+            .current_voters
+            .iter()
+            .map(|it| it.log_end_offset == quorum.high_watermark);
+        (quorum.leader_epoch > 0 && has_all.eq([true, true, false])).then_some(())
+    });
+    three.cut_off.store(0, SeqCst);
+    wait_for_state("the return of broker 3", &[1, 2, 3], &[]);
+}
+
+#[test]
 fn one_server_is_enough_for_all_partitions() {
     let three = Three::start(1);
     let mut client = three.client(1);

@@ -4,11 +4,13 @@
 use super::DataDirectory;
 use super::detached::Detached;
 use super::failure::{
-    BROKERS, CERTIFICATES, Failure, NO_BROKER, NO_DATA, NOT_DETACHED, Outcome, WRONG_CLUSTER,
-    missing, warn,
+    ADDRESS, BROKERS, CERTIFICATES, CLUSTER_SETTINGS, Failure, NO_BROKER, NO_DATA, NOT_DETACHED,
+    Outcome, UNHEALTHY, WRONG_CLUSTER, missing, warn,
 };
 use super::output::{Listing, Output, cell};
-use annals::cluster::{Cluster, ClusterDescription, Remote, Tls};
+use super::values::{parse_bytes, parse_duration, show_bytes};
+use annals::cluster::{Cluster, ClusterDescription, Remote, ReplicaDescription, Tls};
+use annals::http::Startup;
 use annals::{Broker, BrokerOptions, Error, ErrorKind};
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -16,11 +18,15 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::thread;
+use std::time::Duration;
 use std::{fmt, fs};
+
+/// How often the console learns what a starting broker is waiting for.
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// List the brokers of a cluster, with their addresses and roles.
+    /// Show which brokers are alive, which lead, and how far each replica is.
     #[command(after_help = "Example:
   annals cluster describe 10.0.0.1:7400
 
@@ -31,6 +37,16 @@ Any broker will do. It opens a connection back to this computer.")]
         certificates: Certificates,
         #[command(flatten)]
         listing: Listing,
+    },
+    /// Fail unless the cluster is healthy, and could lose a broker.
+    #[command(
+        after_help = "Example, before each broker of a rolling restart is stopped:
+  until annals cluster check 10.0.0.1:7400; do sleep 1; done"
+    )]
+    Check {
+        address: String,
+        #[command(flatten)]
+        certificates: Certificates,
     },
     /// Add a broker to a cluster, and run it.
     #[command(after_help = "Example, on the new machine:
@@ -44,11 +60,8 @@ which loses nothing. Start it again with `annals serve --cluster`.")]
         /// The number of the new broker, and where the others reach it.
         #[arg(value_name = "NUMBER@ADDRESS")]
         broker: Place,
-        /// The name of the cluster, if it has one.
-        #[arg(long, value_name = "NAME")]
-        cluster_name: Option<String>,
         #[command(flatten)]
-        certificates: Certificates,
+        settings: Settings,
     },
     /// Turn the directory of a stopped broker, or a backup, into that of a broker that works alone.
     #[command(after_help = "Examples:
@@ -89,8 +102,9 @@ records.")]
     #[command(after_help = "Example:
   annals cluster remove 10.0.0.1:7400 3
 
-This removes broker 3 from the cluster that the broker at 10.0.0.1:7400 belongs to. To replace a
-broker, start another one with the same number and an empty directory instead.")]
+This removes broker 3 from the cluster that the broker at 10.0.0.1:7400 belongs to. If broker 3
+runs, its replicas move to the others first. Stop it only when this command has succeeded. To
+replace a broker, start another one with the same number and an empty directory instead.")]
     Remove {
         address: String,
         number: u32,
@@ -128,10 +142,29 @@ pub struct Member {
         requires = "broker"
     )]
     peers: Vec<String>,
+    #[command(flatten)]
+    settings: Settings,
+}
+
+/// The options of a broker in a cluster.
+#[derive(Args, Debug)]
+#[group(id = "cluster_settings")]
+pub struct Settings {
     /// The name of the cluster. A broker with an empty directory refuses to join a cluster with
     /// another name.
     #[arg(long, value_name = "NAME", requires = "broker")]
     cluster_name: Option<String>,
+    /// Where to listen for the other brokers, if they reach this one at another address.
+    #[arg(long, value_name = "ADDRESS", requires = "broker")]
+    listen: Option<String>,
+    /// The longest time for a request to another broker and a sync there, from 10ms to 2s. All
+    /// timeouts between brokers follow from it [default: 100ms].
+    #[arg(long, value_name = "TIME", requires = "broker", value_parser = parse_duration)]
+    round_trip_max: Option<Duration>,
+    /// Refuse appends while the disk has less free space [default: 1GiB, or a quarter of a smaller
+    /// disk].
+    #[arg(long, value_name = "SIZE", requires = "broker", value_parser = parse_bytes)]
+    reserved_bytes: Option<u64>,
     #[command(flatten)]
     certificates: Certificates,
 }
@@ -141,55 +174,93 @@ impl Member {
         self.broker.is_some()
     }
 
-    /// Opens the broker, if one is to run.
-    pub fn open(&self, data: &DataDirectory, out: &mut Output) -> Outcome<Option<Broker>> {
-        let name = self.cluster_name.as_deref();
-        self.broker
-            .as_ref()
-            .map(|place| open(place, &self.peers, name, &self.certificates, data, out))
-            .transpose()
+    /// Opens the broker, if one is to run. `startup` hears what it is waiting for.
+    pub fn open(
+        &self,
+        data: &DataDirectory,
+        startup: &Startup,
+        out: &mut Output,
+    ) -> Outcome<Option<Broker>> {
+        let open = |place| {
+            self.settings
+                .open(place, &self.peers, data, Some(startup), out)
+        };
+        self.broker.as_ref().map(open).transpose()
     }
 }
 
-/// Opens a broker of a cluster.
-fn open(
-    Place(number, address): &Place,
-    peers: &[String],
-    cluster_name: Option<&str>,
-    certificates: &Certificates,
-    data: &DataDirectory,
-    out: &mut Output,
-) -> Outcome<Broker> {
-    let mut has_tried = false;
-    let broker = loop {
-        let mut cluster = match certificates.read()? {
+impl Settings {
+    fn cluster(&self, Place(number, address): &Place) -> Outcome<Cluster> {
+        let mut cluster = match self.certificates.read()? {
             None => Cluster::tcp(*number, address),
             Some(tls) => Cluster::tls(*number, address, tls),
         };
-        if let Some(name) = cluster_name {
+        if let Some(name) = &self.cluster_name {
             cluster = cluster.name(name);
         }
-        match BrokerOptions::new()
-            .cluster(cluster.peers(peers))
-            .open(data.path()?)
-        {
-            // The other brokers may start later. A new broker may need hours to catch up, and each
-            // attempt continues where the last one ended.
-            Err(error) if error.kind() == ErrorKind::Unavailable => {
-                warn(error);
-                has_tried = true;
-            }
-            // The previous attempt may still be syncing the records that it has replicated.
-            Err(error) if has_tried && error.kind() == ErrorKind::Locked => {}
-            Err(error) if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Diverged) => {
-                return Err(Failure::new(WRONG_CLUSTER, error));
-            }
-            opened => break opened?,
+        if let Some(address) = &self.listen {
+            cluster = cluster.listen(address);
         }
-    };
-    writeln!(out, "broker {number} runs at {address}")?;
-    out.flush()?;
-    Ok(broker)
+        if let Some(time) = self.round_trip_max {
+            cluster = cluster.round_trip_max(time);
+        }
+        if let Some(bytes) = self.reserved_bytes {
+            cluster = cluster.reserved_bytes(bytes);
+        }
+        Ok(cluster)
+    }
+
+    /// Opens a broker of a cluster, however long that takes.
+    fn open(
+        &self,
+        place: &Place,
+        peers: &[String],
+        data: &DataDirectory,
+        startup: Option<&Startup>,
+        out: &mut Output,
+    ) -> Outcome<Broker> {
+        let (path, mut has_tried) = (data.path()?, false);
+        let broker = loop {
+            let cluster = self.cluster(place)?.peers(peers);
+            let options = BrokerOptions::new().cluster(cluster.clone());
+            let opened = thread::scope(|scope| {
+                let opening = scope.spawn(|| options.open(path));
+                while !opening.is_finished() {
+                    if let (Some(startup), Err(reason)) = (startup, cluster.ensure_ready()) {
+                        startup.report(reason.to_string());
+                    }
+                    thread::sleep(REPORT_INTERVAL);
+                }
+                opening.join()
+            });
+            let error = match opened.unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
+                Ok(broker) => break broker,
+                Err(error) => error,
+            };
+            match error.kind() {
+                // The other brokers may start later. A new broker may need hours to catch up, and
+                // each attempt continues where the last one ended.
+                ErrorKind::Unavailable => {
+                    warn(error);
+                    has_tried = true;
+                }
+                // The previous attempt may still be syncing the records that it has replicated.
+                ErrorKind::Locked if has_tried => {}
+                _ if error.to_string().starts_with("listening at") => {
+                    return Err(Failure::new(ADDRESS, error));
+                }
+                ErrorKind::InvalidInput => return Err(Failure::new(CLUSTER_SETTINGS, error)),
+                ErrorKind::Conflict | ErrorKind::Diverged => {
+                    return Err(Failure::new(WRONG_CLUSTER, error));
+                }
+                _ => return Err(error.into()),
+            }
+        };
+        let Place(number, address) = place;
+        writeln!(out, "broker {number} runs at {address}")?;
+        out.flush()?;
+        Ok(broker)
+    }
 }
 
 #[derive(Args, Debug)]
@@ -235,22 +306,31 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
             let cluster = certificates.connect(address)?.describe()?;
             listing.print(out, &Description::from(cluster))?;
         }
+        Command::Check {
+            address,
+            certificates,
+        } => {
+            let cluster = certificates.connect(address)?.describe()?;
+            let (mut problems, count) = (cluster.problems(), cluster.tolerated_failures());
+            if count == 0 {
+                problems.push("the cluster cannot lose a broker".to_owned());
+            }
+            if !problems.is_empty() {
+                return Err(Failure::new(UNHEALTHY, problems.join("; ")));
+            }
+            writeln!(
+                out,
+                "the cluster is healthy, and can lose {count} of its brokers"
+            )?;
+        }
         Command::Add {
             address,
             broker,
-            cluster_name,
-            certificates,
+            settings,
         } => {
             // Otherwise a wrong address would bootstrap a new cluster.
-            certificates.connect(address)?.describe()?;
-            let _broker = open(
-                broker,
-                std::slice::from_ref(address),
-                cluster_name.as_deref(),
-                certificates,
-                data,
-                out,
-            )?;
+            settings.certificates.connect(address)?.describe()?;
+            let _broker = settings.open(broker, std::slice::from_ref(address), data, None, out)?;
             loop {
                 thread::park();
             }
@@ -301,7 +381,10 @@ fn no_broker(error: Error) -> Failure {
 struct Description {
     id: String,
     name: Option<String>,
+    tolerated_failures: usize,
+    problems: Vec<String>,
     brokers: Vec<BrokerRow>,
+    /// The first one is the catalog.
     shards: Vec<ShardRow>,
 }
 
@@ -310,38 +393,82 @@ struct BrokerRow {
     number: u32,
     address: String,
     role: &'static str,
+    is_alive: bool,
+    silent_seconds: Option<f64>,
+    round_trip_seconds: Option<f64>,
+    free_bytes: Option<u64>,
+    is_full: bool,
 }
 
 #[derive(Serialize)]
 struct ShardRow {
     number: u32,
     leader: Option<u32>,
+    term: u64,
     brokers: Vec<u32>,
     is_moving: bool,
+    replicas: Vec<ReplicaRow>,
+}
+
+#[derive(Serialize)]
+struct ReplicaRow {
+    broker: u32,
+    state: String,
+    has_vote: bool,
+    lag: Option<u64>,
+    error: Option<String>,
+    damaged: Vec<String>,
 }
 
 impl From<ClusterDescription> for Description {
     fn from(cluster: ClusterDescription) -> Self {
-        let brokers = cluster.brokers.into_iter().map(|broker| BrokerRow {
+        let brokers = cluster.brokers.iter().map(|broker| BrokerRow {
             number: broker.number,
-            address: broker.address,
+            address: broker.address.clone(),
             role: match (broker.is_leader, broker.has_vote) {
                 (true, _) => "leader",
                 (_, true) => "follower",
                 _ => "no vote",
             },
+            is_alive: broker.is_alive,
+            silent_seconds: broker.silent_for.map(|time| time.as_secs_f64()),
+            round_trip_seconds: broker.round_trip.map(|time| time.as_secs_f64()),
+            free_bytes: broker.free_bytes,
+            is_full: broker.is_full,
         });
-        let shards = cluster.shards.into_iter().map(|shard| ShardRow {
+        let shards = cluster.all_shards().map(|shard| ShardRow {
             number: shard.number,
             leader: shard.leader,
-            brokers: shard.brokers,
+            term: shard.term,
+            brokers: shard.brokers.clone(),
             is_moving: shard.is_moving,
+            replicas: shard
+                .replicas
+                .iter()
+                .cloned()
+                .map(ReplicaRow::from)
+                .collect(),
         });
         Self {
             id: format!("{:032x}", cluster.id),
-            name: cluster.name,
+            name: cluster.name.clone(),
+            tolerated_failures: cluster.tolerated_failures(),
+            problems: cluster.problems(),
             brokers: brokers.collect(),
             shards: shards.collect(),
+        }
+    }
+}
+
+impl From<ReplicaDescription> for ReplicaRow {
+    fn from(replica: ReplicaDescription) -> Self {
+        Self {
+            broker: replica.broker,
+            state: replica.state.to_string(),
+            has_vote: replica.has_vote,
+            lag: replica.lag,
+            error: replica.error,
+            damaged: replica.damaged,
         }
     }
 }
@@ -349,30 +476,67 @@ impl From<ClusterDescription> for Description {
 impl fmt::Display for Description {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.name.as_deref().unwrap_or("-");
-        writeln!(out, "cluster\tname\n{}\t{name}", self.id)?;
-        writeln!(out, "\nbroker\taddress\trole")?;
+        writeln!(out, "cluster\tname\tbrokers that may fail")?;
+        writeln!(out, "{}\t{name}\t{}", self.id, self.tolerated_failures)?;
+        writeln!(out, "\nbroker\taddress\tstate\tround trip\tfree\trole")?;
         for broker in &self.brokers {
-            writeln!(
-                out,
-                "{}\t{}\t{}",
-                broker.number, broker.address, broker.role
-            )?;
+            writeln!(out, "{broker}")?;
         }
-        writeln!(out, "\nshard\tleader\tcopies on")?;
+        writeln!(out, "\nshard\tleader\tterm\treplicas")?;
         for shard in &self.shards {
-            let brokers: Vec<_> = shard.brokers.iter().map(u32::to_string).collect();
-            let state = if shard.is_moving {
+            let replicas: Vec<_> = shard.replicas.iter().map(ToString::to_string).collect();
+            let (replicas, leader) = (replicas.join(", "), cell(shard.leader));
+            let note = if shard.is_moving {
                 " (not complete)"
             } else {
                 ""
             };
-            let leader = cell(shard.leader);
             writeln!(
                 out,
-                "{}\t{leader}\t{}{state}",
-                shard.number,
-                brokers.join(", ")
+                "{}\t{leader}\t{}\t{replicas}{note}",
+                shard.number, shard.term
             )?;
+        }
+        if !self.problems.is_empty() {
+            writeln!(out, "\nproblems\n{}", self.problems.join("\n"))?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for BrokerRow {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let state = match (self.is_alive, self.silent_seconds) {
+            (true, _) if self.is_full => "disk full".to_owned(),
+            (true, _) => "alive".to_owned(),
+            (false, Some(seconds)) => format!("silent for {seconds:.0}s"),
+            (false, None) => "not heard".to_owned(),
+        };
+        let round_trip = self
+            .round_trip_seconds
+            .map(|it| format!("{:.1}ms", it * 1000.0));
+        let (round_trip, free) = (cell(round_trip), cell(self.free_bytes.map(show_bytes)));
+        let Self {
+            number,
+            address,
+            role,
+            ..
+        } = self;
+        write!(
+            out,
+            "{number}\t{address}\t{state}\t{round_trip}\t{free}\t{role}"
+        )
+    }
+}
+
+impl fmt::Display for ReplicaRow {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{} {}", self.broker, self.state)?;
+        if let Some(lag) = self.lag.filter(|lag| *lag > 0) {
+            write!(out, " (lag {lag})")?;
+        }
+        if !self.damaged.is_empty() {
+            write!(out, " (damaged)")?;
         }
         Ok(())
     }

@@ -165,6 +165,16 @@ pub const NO_BROKER: Advice = Advice(
     1,
     "see the brokers and shards with `annals cluster describe ADDRESS`",
 );
+#[cfg(feature = "cluster")]
+pub const UNHEALTHY: Advice = Advice(
+    1,
+    "stop no broker now, and see \"Runbook\" in docs/cluster.md",
+);
+#[cfg(feature = "cluster")]
+pub const CLUSTER_SETTINGS: Advice = Advice(
+    2,
+    "see --cluster, --listen and --round-trip-max in `annals serve --help`",
+);
 pub const BROKERS: Advice = Advice(
     1,
     "check the address, and that most brokers of the cluster run",

@@ -1,8 +1,9 @@
 //! Sends the requests of openraft to the other replicas of a shard.
 
+use crate::cluster::addresses::AddressBook;
 use crate::cluster::codec::{Mirrored, Wire};
 use crate::cluster::message::{InstallResponse, RaftRequest, Request, SnapshotChunk};
-use crate::cluster::rpc::{REQUEST_TIMEOUT, Rpc, timeout_for};
+use crate::cluster::rpc::Rpc;
 use crate::cluster::state::{Snapshot, State};
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{BrokerInfo, LogId, Types, Vote, entry_len, on_disk};
@@ -29,7 +30,7 @@ pub(crate) struct Network {
     pub(crate) shard: u32,
     /// The most bytes of a snapshot in one request.
     pub(crate) chunk_bytes: usize,
-    pub(crate) addresses: Addresses,
+    pub(crate) addresses: Arc<AddressBook>,
     pub(crate) acknowledged: Acknowledged,
 }
 
@@ -38,17 +39,17 @@ pub(crate) struct Network {
 ///
 /// Each request reminds the node of it. A node that lacks the entry was set back to an older state.
 pub(crate) type Acknowledged = Arc<Mutex<BTreeMap<u64, (Vote, Option<LogId>)>>>;
-/// The address of each node. openraft keeps its [`Connection`] when a broker restarts at another
-/// address, so each request looks the address up here.
-pub(crate) type Addresses = Arc<Mutex<BTreeMap<u64, String>>>;
 
 /// Sends requests to one other replica.
 pub(crate) struct Connection {
     rpc: Arc<Rpc>,
     shard: u32,
     node: u64,
+    member: BrokerInfo,
     chunk_bytes: usize,
-    addresses: Addresses,
+    /// openraft keeps the connection when a broker restarts at another address, so each request
+    /// looks the address up.
+    addresses: Arc<AddressBook>,
     acknowledged: Acknowledged,
 }
 
@@ -56,11 +57,11 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, node: u64, member: &BrokerInfo) -> Connection {
-        self.addresses.lock().insert(node, member.address.clone());
         Connection {
             rpc: self.rpc.clone(),
             shard: self.shard,
             node,
+            member: member.clone(),
             chunk_bytes: self.chunk_bytes,
             addresses: self.addresses.clone(),
             acknowledged: self.acknowledged.clone(),
@@ -74,7 +75,7 @@ fn unreachable(error: Error) -> Unreachable<Types> {
 
 impl Connection {
     fn address(&self) -> String {
-        self.addresses.lock()[&self.node].clone()
+        self.addresses.of(self.node, &self.member)
     }
 
     /// The last entry that the node has acknowledged to the leader with this vote.
@@ -114,7 +115,7 @@ impl Connection {
             } else {
                 end - position
             };
-            let timeout = timeout_for(work.max(1 << 20));
+            let timeout = self.rpc.timing.timeout_for(work.max(1 << 20));
             match self
                 .rpc
                 .call(&self.address(), Lane::Fetch, &request, timeout)
@@ -154,7 +155,12 @@ impl RaftNetworkV2<Types> for Connection {
         let request = self.request(RaftRequest::Append(request, self.acknowledged(vote)));
         let Mirrored::<AppendResult<Types>>(response) = self
             .rpc
-            .call(&self.address(), lane, &request, timeout_for(bytes))
+            .call(
+                &self.address(),
+                lane,
+                &request,
+                self.rpc.timing.timeout_for(bytes),
+            )
             .await
             .map_err(unreachable)?;
         if let Ok(last) = response {
@@ -174,7 +180,7 @@ impl RaftNetworkV2<Types> for Connection {
                 &self.address(),
                 Lane::Control,
                 &self.request(RaftRequest::Vote(request)),
-                REQUEST_TIMEOUT,
+                self.rpc.timing.request_timeout(),
             )
             .await;
         let Mirrored(response) = response.map_err(unreachable)?;
@@ -192,7 +198,7 @@ impl RaftNetworkV2<Types> for Connection {
                 &self.address(),
                 Lane::Control,
                 &self.request(RaftRequest::PreVote(request)),
-                REQUEST_TIMEOUT,
+                self.rpc.timing.request_timeout(),
             )
             .await;
         let Mirrored(response) = response.map_err(unreachable)?;
@@ -207,7 +213,12 @@ impl RaftNetworkV2<Types> for Connection {
         let request = self.request(RaftRequest::Transfer(request));
         // If the other node does not take over, there is an election.
         self.rpc
-            .call::<bool>(&self.address(), Lane::Control, &request, REQUEST_TIMEOUT)
+            .call::<bool>(
+                &self.address(),
+                Lane::Control,
+                &request,
+                self.rpc.timing.request_timeout(),
+            )
             .await
             .map_err(unreachable)?;
         Ok(Ok(()))

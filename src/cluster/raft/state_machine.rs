@@ -220,6 +220,20 @@ impl StateMachine {
         on_disk(move || act(&inner.lock().state)).await
     }
 
+    /// The start and the end of a partition in the present state. This may wait for the disk.
+    pub(crate) fn offsets_of(&self, key: (u128, u32)) -> Range<u64> {
+        let inner = self.inner.lock();
+        let row = inner.state.shard.logs.get(&key);
+        row.map_or(0..0, |row| row.start..row.end)
+    }
+
+    /// The purges of tombstones that the present state allows. This may wait for the disk.
+    pub(crate) fn purges_of(&self, key: (u128, u32)) -> crate::log::Purges {
+        let inner = self.inner.lock();
+        let row = inner.state.shard.logs.get(&key);
+        row.map(|row| row.purges).unwrap_or_default()
+    }
+
     /// A clone of the present state.
     pub(crate) fn state(&self) -> State {
         self.inner.lock().state.clone()

@@ -213,12 +213,12 @@ fn the_removal_of_an_unknown_broker_fails_also_after_an_election() {
     for is_member in [true, false] {
         let responses = Mutex::new(vec![ErrorKind::NotFound, ErrorKind::Unavailable]);
         let remove = || {
-            Err(crate::Error::new(
-                responses.lock().pop().unwrap(),
-                String::new(),
-            ))
+            let kind = responses.lock().pop().unwrap();
+            std::future::ready(Err(crate::Error::new(kind, String::new())))
         };
-        let result = crate::cluster::until_removed(|| Ok(is_member), remove);
+        let removal = crate::cluster::controller::until_removed(is_member, remove);
+        let mut runtime = crate::cluster::sim_runtime::Runtime::with_seed(1);
+        let result = openraft::AsyncRuntime::block_on(&mut runtime, removal);
         let error = result.err().map(|error| error.kind());
         assert_eq!(error, (!is_member).then_some(ErrorKind::NotFound));
     }

@@ -1,13 +1,15 @@
 //! Three or five brokers and some clients, with power cuts, kills, pauses, failed syncs, full
 //! disks, new disks, and brokers that are removed. Links are cut in one direction or both, and
-//! frames are lost, late, doubled and out of order. Replicas move meanwhile. Another cluster gets
-//! the address of a broker that is down.
+//! frames are lost, late, doubled and out of order. Round trips take up to 300 ms. Replicas move
+//! meanwhile. Another cluster gets the address of a broker that is down. Bits flip in old records.
 
 mod backups;
 mod events;
 mod groups;
+mod healing;
 mod levels;
 mod neighbours;
+mod operating;
 mod producers;
 mod reads;
 mod snapshots;
@@ -19,7 +21,7 @@ use crate::cluster::backend::{Handle, NodeCell};
 use crate::cluster::codec::Wire;
 use crate::cluster::command::{Proposal, Sender};
 use crate::cluster::context::{JournalSizes, NodeOptions};
-use crate::cluster::controller::BROKER_TIMEOUT;
+
 use crate::cluster::message::{CopiedRecords, Request};
 use crate::cluster::node::Node;
 use crate::cluster::proposals::{PROPOSAL_TIMEOUT, ProposalQueue};
@@ -28,6 +30,7 @@ use crate::cluster::shard::Shard;
 use crate::cluster::sim_runtime::{Runtime, nap};
 use crate::cluster::state::Session;
 use crate::cluster::tests::history::{Event, violations};
+use crate::cluster::timing::Timing;
 use crate::cluster::transport::{Inbox, Lane, Transport};
 use crate::cluster::types::{BrokerInfo, LEVEL, Types};
 use crate::cluster::{Cluster, MemoryNetwork};
@@ -99,6 +102,8 @@ struct NetState {
     paused: BTreeMap<String, InstantOf<Types>>,
     /// Of 100 frames, this many are lost, as many come twice, and as many come late.
     bad_percent: u64,
+    /// Each frame takes this many milliseconds longer.
+    latency: u64,
     /// Frames with copied records, and the requests for them, take this many milliseconds longer.
     copy_delay: u64,
     /// The same for responses that only say yes, for example to a replica that asks to leave.
@@ -143,7 +148,8 @@ impl Transport for NetTransport {
                 }
                 state.longest_copy = state.longest_copy.max(frame.len());
             }
-            let mut delay = u64::from(lane == Lane::Fetch) * state.copy_delay
+            let mut delay = state.latency
+                + u64::from(lane == Lane::Fetch) * state.copy_delay
                 + u64::from(is_yes) * state.yes_delay;
             if let Some(free_at) = state.slow.get_mut(&link).filter(|_| lane == Lane::Records) {
                 *free_at = Types::now().max(*free_at) + Duration::from_micros(frame.len() as u64);
@@ -198,6 +204,8 @@ impl Transport for NetTransport {
 #[derive(Clone, Copy)]
 struct Pace {
     heartbeat: Duration,
+    /// The option `round_trip_max`.
+    round_trip: Duration,
     /// The longest pause of a client, in microseconds, and of a member of a group.
     client: u64,
     worker: u64,
@@ -210,6 +218,7 @@ struct Pace {
 /// One fault after the other.
 const STORM: Pace = Pace {
     heartbeat: Duration::from_millis(100),
+    round_trip: Duration::from_millis(100),
     client: 200_000,
     worker: 100_000,
     peace: 1_000_000,
@@ -219,6 +228,7 @@ const STORM: Pace = Pace {
 /// Half an hour of a quiet life. There is less to do, so that the test takes no longer.
 const CALM: Pace = Pace {
     heartbeat: Duration::from_secs(1),
+    round_trip: Duration::from_millis(100),
     client: 10_000_000,
     worker: 10_000_000,
     peace: 130_000_000,
@@ -347,7 +357,9 @@ async fn client(
                     offset: stored.offset(),
                     value,
                 }),
-                Ok(Err(error)) if error.kind() == ErrorKind::Unavailable => {
+                Ok(Err(error))
+                    if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::NoSpace) =>
+                {
                     note(Event::Refused { value })
                 }
                 // It may be stored, or not.
@@ -528,7 +540,11 @@ impl World {
                 snapshot_chunk_bytes: 1 << 10,
             },
             unneeded_max: Duration::from_secs(5),
-            heartbeat: self.pace.heartbeat,
+            timing: Timing {
+                round_trip: self.pace.round_trip,
+                heartbeat: self.pace.heartbeat,
+            },
+            reserved_bytes: None,
         }
     }
 
@@ -659,6 +675,10 @@ impl World {
         self.net.0.lock().copy_delay = [0, 0, 200, 700][below(4) as usize];
         self.net.0.lock().yes_delay = [0, 0, 0, 700][below(4) as usize];
         self.net.0.lock().bad_percent = [0, 0, 5, 20][below(4) as usize];
+        self.net.0.lock().latency = [0, 0, 0, below(151)][below(4) as usize];
+        if below(4) == 0 {
+            self.flip_any_bit();
+        }
         // One broker, or now and then two or all of them at once.
         let first = 1 + below(self.count.into()) as u32;
         let victims: Vec<u32> = match below(6) {
@@ -715,12 +735,23 @@ impl World {
                 victims
                     .iter()
                     .for_each(|number| self.disk(*number).set_budget(u64::MAX));
-                self.restart(&victims, SimDisk::after_kill).await;
+                // A write that has found no room a moment ago may not have stopped its replica yet.
+                sleep(100).await;
+                let mut stopped = victims;
+                stopped.retain(|number| {
+                    self.node(*number).shards.ensure_running().is_err()
+                        || self.servers.lock()[number]
+                            .entered
+                            .get()
+                            .is_none_or(Result::is_err)
+                });
+                self.restart(&stopped, SimDisk::after_kill).await;
             }
             10 if below(2) == 0 => {
                 // The group goes on without the member on this broker. Its last commit arrives
                 // afterwards, and must not move an offset back.
-                let pause = BROKER_TIMEOUT + Duration::from_millis(below(4000));
+                let pause = self.options(first).timing.broker_timeout()
+                    + Duration::from_millis(below(4000));
                 let end = Types::now() + pause;
                 self.net.0.lock().paused.insert(first.to_string(), end);
                 Types::sleep(pause).await;
@@ -814,6 +845,7 @@ async fn run(seed: u64) -> Summary {
         world.disturb().await;
     }
     world.net.0.lock().bad_percent = 0;
+    world.net.0.lock().latency = 0;
     world.net.0.lock().copy_delay = 0;
     world.net.0.lock().yes_delay = 0;
     sleep(5000).await;
@@ -840,6 +872,9 @@ async fn run(seed: u64) -> Summary {
         None,
         "a change of members has not ended"
     );
+    for number in 1..=count {
+        world.assert_heals(number).await;
+    }
     let mut history = std::mem::take(&mut *history.lock());
     compare_states(&servers.lock());
     let brokers = (1..=count)
@@ -1997,7 +2032,7 @@ fn no_record_overtakes_one_that_was_never_sent() {
         proposals
             .submit(append(ORDERS, 0), Arc::new(Detached))
             .unwrap();
-        proposals.fail_overdue(PROPOSAL_TIMEOUT);
+        proposals.fail_overdue(PROPOSAL_TIMEOUT, Vec::new);
         assert_eq!(proposals.failures(), 2);
     });
 }

@@ -297,7 +297,7 @@ fn the_bytes_of_a_frame_stay_the_same() {
         number: 1,
         cluster: Some(ClusterId(2)),
     };
-    let frame = b"\x08\x83\x67Request\x01\x02\xa1\x66Leader\x03";
+    let frame = b"\x09\x83\x67Request\x01\x02\xa1\x66Leader\x03";
     assert_eq!(header.to_frame(&Request::Leader(3).to_bytes()), frame);
     assert_eq!(Header::split(frame).unwrap(), (header, &frame[12..]));
     assert!((0..12).all(|len| Header::split(&frame[..len]).is_err()));

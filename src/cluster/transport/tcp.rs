@@ -11,6 +11,7 @@ use futures_util::future::select;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -25,7 +26,8 @@ use tokio::time::timeout;
 const MAGIC: &[u8; 8] = b"annalsn1";
 /// The most frames in a queue. Further ones are dropped.
 const QUEUE_MAX: usize = 1000;
-/// A connection is closed if the peer has acknowledged no data for this long.
+/// A connection is closed if the peer has acknowledged no data for this long, or for the timeout of
+/// a handshake if that is longer.
 #[cfg(target_os = "linux")]
 const UNANSWERED_MAX: Duration = Duration::from_secs(5);
 /// A connection that was not used for this time is closed.
@@ -34,7 +36,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// cannot use up the file descriptors of the process.
 const HANDSHAKES_MAX: usize = 100;
 const ADDRESS_LEN_MAX: u32 = 1000;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The pause between attempts to connect. Frames that are sent meanwhile are dropped.
 const CONNECT_PAUSE: Duration = Duration::from_millis(50);
 /// If sending a frame takes longer, the connection is closed. Otherwise a peer that has vanished
@@ -45,6 +47,10 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(70);
 pub(crate) struct Tcp {
     /// Where the other brokers reach this one, as host and port.
     address: String,
+    /// Where this broker listens, if that is not `address`.
+    listen: Option<String>,
+    /// The time to connect and to finish the handshake, which take up to four round trips.
+    connect_timeout: Duration,
     /// `None`: the connections are not encrypted.
     tls: Option<Tls>,
     running: Mutex<Option<Running>>,
@@ -63,9 +69,16 @@ struct Running {
 }
 
 impl Tcp {
-    pub(crate) fn new(address: String, tls: Option<Tls>) -> Self {
+    pub(crate) fn new(
+        address: String,
+        listen: Option<String>,
+        tls: Option<Tls>,
+        connect_timeout: Duration,
+    ) -> Self {
         Self {
             address,
+            listen,
+            connect_timeout,
             tls,
             running: Mutex::new(None),
             troubles: Troubles::default(),
@@ -75,13 +88,30 @@ impl Tcp {
 
 impl Transport for Tcp {
     fn start(&self, inbox: Inbox) -> Result<()> {
+        let is_wildcard = |address: SocketAddr| address.ip().is_unspecified();
+        if self.address.parse().is_ok_and(is_wildcard) {
+            bail!(
+                InvalidInput,
+                "other brokers cannot reach this one at {}: name an address at which they can, and \
+                 give this one to `listen`",
+                self.address
+            );
+        }
+        let local = self.listen.as_ref().unwrap_or(&self.address);
         let listen = || {
-            let listener = std::net::TcpListener::bind(&self.address)?;
+            let listener = std::net::TcpListener::bind(local)?;
             listener.set_nonblocking(true)?;
             Ok(listener)
         };
         let listener = listen().map_err(|error: io::Error| {
-            Error::from(error).at(format_args!("listening at {}", self.address))
+            let is_foreign = self.listen.is_none() && error.kind() != io::ErrorKind::AddrInUse;
+            let error = Error::from(error).at(format_args!("listening at {local}"));
+            if !is_foreign {
+                return error;
+            }
+            let advice =
+                "if this computer does not have the address, set `listen` to one that it has";
+            error.restate(error.kind(), format!("{error}: {advice}"))
         })?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -92,9 +122,12 @@ impl Transport for Tcp {
             let _runtime = runtime.enter();
             TcpListener::from_std(listener)?
         };
-        let tls = self.tls.clone();
+        let (tls, connect_timeout) = (self.tls.clone(), self.connect_timeout);
         let run = move || {
-            runtime.block_on(select(pin!(accept(&listener, tls, &inbox)), stopped));
+            runtime.block_on(select(
+                pin!(accept(&listener, tls, &inbox, connect_timeout)),
+                stopped,
+            ));
             // All connections end with the runtime. Do not wait for DNS lookups that are still
             // running.
             runtime.shutdown_background();
@@ -132,6 +165,7 @@ impl Transport for Tcp {
                 Sender {
                     from,
                     to: to.to_owned(),
+                    connect_timeout: self.connect_timeout,
                     tls,
                     troubles,
                 }
@@ -164,7 +198,12 @@ impl Transport for Tcp {
     }
 }
 
-async fn accept(listener: &TcpListener, tls: Option<Tls>, inbox: &Inbox) {
+async fn accept(
+    listener: &TcpListener,
+    tls: Option<Tls>,
+    inbox: &Inbox,
+    connect_timeout: Duration,
+) {
     let mut handshakes = VecDeque::new();
     let mut is_failing = false;
     loop {
@@ -182,7 +221,7 @@ async fn accept(listener: &TcpListener, tls: Option<Tls>, inbox: &Inbox) {
         is_failing = false;
         // Errors of a handshake are ignored, because the peer connects again.
         handshakes.push_back(tokio::spawn(timeout(
-            CONNECT_TIMEOUT,
+            connect_timeout,
             handshake(stream, tls.clone(), inbox.clone()),
         )));
         handshakes.retain(|handshake| !handshake.is_finished());
@@ -251,6 +290,7 @@ async fn receive(stream: &mut BufReader<impl Stream>, len_max: u32) -> io::Resul
 struct Sender {
     from: String,
     to: String,
+    connect_timeout: Duration,
     tls: Option<Tls>,
     troubles: Troubles,
 }
@@ -262,7 +302,7 @@ impl Sender {
         while let Ok(Some(frame)) = timeout(IDLE_TIMEOUT, queue.recv()).await {
             let sent = async {
                 if connection.is_none() {
-                    connection = Some(timeout(CONNECT_TIMEOUT, self.connect()).await??);
+                    connection = Some(timeout(self.connect_timeout, self.connect()).await??);
                 }
                 let stream = connection.as_mut().expect("it was just opened");
                 timeout(SEND_TIMEOUT, send(stream, &frame)).await?
@@ -287,7 +327,10 @@ impl Sender {
         // Otherwise TCP's retransmission backoff keeps a machine that has returned unreachable for
         // up to two minutes.
         #[cfg(target_os = "linux")]
-        rustix::net::sockopt::set_tcp_user_timeout(&stream, UNANSWERED_MAX.as_millis() as u32)?;
+        rustix::net::sockopt::set_tcp_user_timeout(
+            &stream,
+            UNANSWERED_MAX.max(self.connect_timeout).as_millis() as u32,
+        )?;
         let mut stream = match &self.tls {
             None => Box::new(stream),
             Some(tls) => tls.connect(&self.to, stream).await?,

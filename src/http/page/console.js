@@ -17,6 +17,7 @@ const state = {
   topics: undefined,
   groups: undefined,
   health: undefined,
+  cluster: undefined,
   /** Why the last request for each of them has failed. */
   errors: {},
   /** For each topic, the sum of its end offsets at the last refresh, and its recent rates. */
@@ -141,8 +142,13 @@ async function refresh(name, sample) {
 async function refreshForever() {
   for (;;) {
     if (!document.hidden) {
-      await Promise.all(
-        [refresh("topics", sampleRates), refresh("groups", sampleLags), refresh("health")]);
+      await Promise.all([
+        refresh("topics", sampleRates),
+        refresh("groups", sampleLags),
+        refresh("health"),
+        // A broker that works alone does not join a cluster later.
+        state.cluster === null || refresh("cluster"),
+      ]);
       const { records } = state;
       if (currentRoute().live && records?.isNewestFirst && !records.isPaused) records.follow();
       render();
@@ -159,6 +165,7 @@ function pageOf(route) {
   if (route.group) return ["groups", groupPage];
   if (route.page === "groups") return ["groups", groupsPage];
   if (route.page === "health") return ["health", healthPage];
+  if (route.page === "cluster") return ["cluster", clusterPage];
   return ["topics", topicsPage];
 }
 
@@ -182,6 +189,8 @@ function render() {
         section(TOPICS, source === "topics", state.topics?.filter((it) => !it.internal).length),
         section(GROUPS, source === "groups", state.groups?.length),
         section(HEALTH, source === "health", problemCount > 0 && badge(problemCount, "bad")),
+        state.cluster && section(CLUSTER, source === "cluster",
+          state.cluster.problems.length > 0 && badge(state.cluster.problems.length, "bad")),
         h("a.wide", { href: url("metrics") }, "Metrics")),
       h("p.connection", { class: isConnected && "good", role: "status" },
         h("span.dot"), h("span", null, isConnected ? "Connected" : "Not connected"))),

@@ -62,13 +62,21 @@ The console shows all records to everybody who can reach the address. Metrics fo
 directory open for writing.
 
 With --cluster (feature `cluster`), it runs a broker. Start the first ones at the same time, each on
-a machine of its own.";
+a machine of its own. With --http, /alive and /ready answer while it waits for the others.";
 
 pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome {
     // First, so that a mistake in the file changes nothing.
     let kafka = options.kafka()?;
+    let (console, startup) = Console::starting();
+    let mut console = options.http.map(|address| (console, address));
     #[cfg(feature = "cluster")]
-    let member = options.member.open(data, out)?;
+    let member = {
+        // A broker may wait long for the others, and probes need an answer meanwhile.
+        if let Some((console, address)) = console.take_if(|_| options.member.is_given()) {
+            serve_console(console, address, options, out)?;
+        }
+        options.member.open(data, &startup, out)?
+    };
     #[cfg(not(feature = "cluster"))]
     let member = None;
     let broker = match member {
@@ -79,11 +87,12 @@ pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome
     let _server = kafka
         .map(|(address, options)| serve_kafka(&broker, &address, options, out))
         .transpose()?;
-    match options.http {
-        Some(address) => serve_console(broker, address, options, out),
-        None => loop {
-            thread::park();
-        },
+    startup.finish(broker.clone());
+    if let Some((console, address)) = console.take() {
+        serve_console(console, address, options, out)?;
+    }
+    loop {
+        thread::park();
     }
 }
 
@@ -135,8 +144,9 @@ fn serve_kafka(
     Ok(server)
 }
 
+/// Starts a thread that serves the console.
 fn serve_console(
-    broker: Broker,
+    console: Console,
     address: SocketAddr,
     options: &Options,
     out: &mut Output,
@@ -147,12 +157,14 @@ fn serve_console(
         .enable_time()
         .build()
         .map_err(refused)?;
-    runtime.block_on(async {
-        let listener = TcpListener::bind(address).await.map_err(refused)?;
-        writeln!(out, "http://{}/", listener.local_addr().map_err(refused)?)?;
-        out.flush()?;
-        let hosts = options.allow_host.iter().cloned();
-        let console = hosts.fold(Console::new(broker), Console::allow_host);
-        match console.serve(listener).await {}
-    })
+    let listener = runtime
+        .block_on(TcpListener::bind(address))
+        .map_err(refused)?;
+    writeln!(out, "http://{}/", listener.local_addr().map_err(refused)?)?;
+    out.flush()?;
+    let hosts = options.allow_host.iter().cloned();
+    let console = hosts.fold(console, Console::allow_host);
+    let thread = thread::Builder::new().name("annals-console".to_owned());
+    let serve = move || runtime.block_on(console.serve(listener));
+    thread.spawn(serve).map(drop).map_err(refused)
 }

@@ -17,7 +17,7 @@ impl World {
     }
 
     async fn level(&self) -> u32 {
-        self.node(1).controller.describe().await.level
+        self.node(1).statuses.describe().await.level
     }
 
     /// Starts a broker of the present version, which the cluster has left behind.

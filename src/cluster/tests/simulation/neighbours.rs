@@ -130,14 +130,14 @@ fn a_request_to_another_cluster_is_refused_with_the_reason() {
 
         let mut ids = Vec::new();
         for node in [world.node(1), world.node(2), neighbour.node] {
-            ids.push(node.controller.describe().await.id);
+            ids.push(node.statuses.describe().await.id);
         }
         assert!(ids[0] == ids[1] && ids[0] != ids[2], "{ids:?}");
 
         // One foreign address in the list does not keep a broker out, and the id survives.
         world.restart(&[2], SimDisk::after_power_cut).await;
         world.entered(2).await.unwrap();
-        assert_eq!(world.node(2).controller.describe().await.id, ids[0]);
+        assert_eq!(world.node(2).statuses.describe().await.id, ids[0]);
     });
 }
 
@@ -157,7 +157,7 @@ fn a_response_from_another_cluster_is_not_believed() {
         };
         transport.start(Inbox::new(respond)).unwrap();
         let (rpc, timeout) = (world.node(1).context.rpc.clone(), Duration::from_secs(1));
-        let response = rpc.call::<bool>("liar", Lane::Control, &Request::IsMoving(1), timeout);
+        let response = rpc.call::<bool>("liar", Lane::Control, &Request::Leave(1, 0), timeout);
         let error = response.await.unwrap_err();
         assert_says(&error, ErrorKind::Conflict, "another cluster");
     });
@@ -175,7 +175,7 @@ fn a_name_keeps_brokers_out_of_another_cluster() {
             let error = world.refusal(named(&world, 4, name), SimDisk::new(4)).await;
             assert_says(&error, ErrorKind::Conflict, "the cluster name \"shop\"");
         }
-        assert_eq!(world.node(1).controller.describe().await.brokers.len(), 3);
+        assert_eq!(world.node(1).statuses.describe().await.brokers.len(), 3);
 
         // The directory remembers the name.
         let disk = world.stop(3).await;
@@ -184,10 +184,7 @@ fn a_name_keeps_brokers_out_of_another_cluster() {
         assert_says(&error, ErrorKind::Conflict, "the cluster \"shop\"");
         let server = start(named(&world, 3, None), disk, 99).await.unwrap();
         server.entered().await.unwrap();
-        assert_eq!(
-            server.node.controller.describe().await.name.unwrap(),
-            "shop"
-        );
+        assert_eq!(server.node.statuses.describe().await.name.unwrap(), "shop");
     });
 }
 

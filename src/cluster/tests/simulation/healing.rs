@@ -1,0 +1,308 @@
+//! Damaged partitions and full disks.
+
+use super::*;
+
+/// The records that [`World::with_segments`] appends to partition 0 of `old`.
+const RECORD_COUNT: u64 = 30;
+const OLD: u128 = 4;
+
+impl World {
+    /// The complete segments of a partition on a broker, with their lengths.
+    fn segments(&self, number: u32, topic: &str, partition: u32) -> Vec<(String, u64)> {
+        let (mut files, directory) = (self.disk(number).files(), format!("/{topic}/{partition}/"));
+        files.retain(|(path, _)| path.starts_with(&directory) && path.ends_with(".log"));
+        files
+    }
+
+    /// For the random simulation. Only broker 1 gets damage, so that a good replica is always left.
+    pub(super) fn flip_any_bit(&mut self) {
+        let segments = self.segments(1, "orders", below(PARTITIONS.into()) as u32);
+        let Some((path, len)) = segments.get(below(4) as usize) else {
+            return;
+        };
+        // A broker reads the header and the index of some segments when it starts.
+        let position = len / 4 + below(len / 4 + 1);
+        if self
+            .disk(1)
+            .flip_bit(path, position, below(8) as u8)
+            .is_ok()
+        {
+            self.summary.faults += 1;
+        }
+    }
+
+    /// Lets a broker scan its partitions, and checks that it repairs them.
+    pub(super) async fn assert_heals(&self, number: u32) {
+        let node = self.node(number);
+        node.repairs.scan().await;
+        until("the damage is repaired", || {
+            node.context.damage.all().is_empty()
+        })
+        .await;
+        let broker = self.broker(number);
+        for topic in broker.topics().unwrap() {
+            for partition in 0..PARTITIONS {
+                let log = broker.topic(&topic).unwrap().log(partition).unwrap();
+                let damage = crate::log::repair::verify(&log, &mut |_| {}).unwrap();
+                assert!(damage.is_empty(), "on broker {number}: {damage:?}");
+            }
+        }
+    }
+
+    /// Three brokers with some complete segments in partition 0 of `old`. Broker 3 leads it.
+    async fn with_segments() -> Self {
+        let world = Self::with_orders().await;
+        let options = TopicOptions::new().partitions(PARTITIONS);
+        let settings = options.segment_bytes_max(4 << 10).to_text(OLD);
+        let name = "old".into();
+        let create = Command::CreateTopic { name, settings };
+        world.node(1).context.submit(create).await.unwrap();
+        for value in 0..RECORD_COUNT / 2 {
+            let values = [[2 * value as u8; 400], [2 * value as u8 + 1; 400]];
+            let records = values.iter().map(|value| Record::new(value));
+            world.old(1).append(records).await.unwrap();
+        }
+        sleep(300).await;
+        (1..=3).for_each(|number| world.checkpoint(number));
+        world
+    }
+
+    fn old(&self, number: u32) -> Partition {
+        self.broker(number)
+            .topic("old")
+            .unwrap()
+            .partition(0)
+            .unwrap()
+    }
+
+    /// Flips a bit in the second batch of a segment.
+    fn damage(&self, number: u32, segment: usize) {
+        let (path, _) = &self.segments(number, "old", 0)[segment];
+        self.disk(number).flip_bit(path, 1400, 0).unwrap();
+    }
+
+    async fn assert_reads_all(&self, number: u32, from: u64) {
+        let found = reads::read_to(&mut self.old(number).read(from), RECORD_COUNT).await;
+        let records = found.iter().flatten();
+        let found: Vec<_> = records
+            .map(|it| (it.offset(), it.value().to_vec()))
+            .collect();
+        let expected: Vec<_> = (from..RECORD_COUNT)
+            .map(|it| (it, vec![it as u8; 400]))
+            .collect();
+        assert!(found[..expected.len()] == expected, "on broker {number}");
+    }
+}
+
+#[test]
+fn readers_get_all_records_before_the_damage_is_repaired() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_segments().await;
+        // The leader and a follower are damaged at the same offset, and a file is in the way of
+        // their repairs.
+        world.damage(2, 0);
+        world.damage(3, 0);
+        let disk = |number| world.disk(number);
+        for number in [2, 3] {
+            disk(number)
+                .root()
+                .open_directory("old")
+                .unwrap()
+                .create("0~repair")
+                .unwrap();
+        }
+        for number in [2, 3] {
+            world.assert_reads_all(number, 0).await;
+        }
+        sleep(1000).await;
+        let problems = world.node(1).statuses.describe().await.problems();
+        let expected = [2, 3].map(|it| format!("shard 2 on broker {it} has damage in old-0"));
+        assert_eq!(problems, expected);
+
+        for number in [2, 3] {
+            disk(number)
+                .root()
+                .open_directory("old")
+                .unwrap()
+                .remove("0~repair")
+                .unwrap();
+            world.assert_heals(number).await;
+        }
+    });
+}
+
+#[test]
+fn replicas_that_are_damaged_at_different_offsets_repair_each_other() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_segments().await;
+        // The log starts inside a batch.
+        let deletion = Command::DeleteRecords {
+            topic_id: OLD,
+            partition: 0,
+            before: 1,
+        };
+        world
+            .node(1)
+            .context
+            .proposals(2)
+            .submit(deletion, Arc::new(Detached))
+            .unwrap();
+        sleep(300).await;
+        world.stop(2).await;
+        world.damage(1, 0);
+        let (path, _) = &world.segments(3, "old", 0)[1];
+        let directory = world.disk(3).root().open_directory("old").unwrap();
+        let cut = directory
+            .open_directory("0")
+            .unwrap()
+            .open(path.rsplit('/').next().unwrap());
+        cut.unwrap().truncate(1000).unwrap();
+
+        // Appends go on during the repair.
+        let log = world.old(1);
+        let writer = Types::spawn(async move {
+            for _ in 0..200 {
+                log.append([Record::new("new")]).await.unwrap();
+            }
+        });
+        world.assert_heals(1).await;
+        world.assert_heals(3).await;
+        writer.await.unwrap();
+        world.restart(&[1, 3], SimDisk::after_power_cut).await;
+        world.start(2, new_disk(2)).await;
+        for number in 1..=3 {
+            world.entered(number).await.unwrap();
+            world.assert_reads_all(number, 1).await;
+            assert_eq!(world.old(number).known_offsets(), 1..RECORD_COUNT + 200);
+        }
+    });
+}
+
+#[test]
+fn a_new_broker_gets_its_records_from_a_damaged_leader() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_segments().await;
+        world.damage(3, 0);
+        world.restart(&[2], |_| new_disk(2)).await;
+        world.entered(2).await.unwrap();
+        world.assert_heals(2).await;
+        world.assert_reads_all(2, 0).await;
+    });
+}
+
+#[test]
+fn damage_that_all_replicas_have_is_an_error_until_it_is_deleted() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_segments().await;
+        (1..=3).for_each(|number| world.damage(number, 0));
+        let fetched = world
+            .old(1)
+            .fetch(2, crate::log::FetchLimits::about(100))
+            .await;
+        assert_eq!(fetched.unwrap_err().kind(), ErrorKind::Corrupt);
+        world.assert_reads_all(1, 4).await;
+        let deletion = Command::DeleteRecords {
+            topic_id: OLD,
+            partition: 0,
+            before: 10,
+        };
+        world
+            .node(1)
+            .context
+            .proposals(2)
+            .submit(deletion, Arc::new(Detached))
+            .unwrap();
+        sleep(300).await;
+        for number in 1..=3 {
+            world.assert_heals(number).await;
+        }
+    });
+}
+
+#[test]
+fn a_power_cut_at_any_moment_of_a_repair_loses_nothing() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_segments().await;
+        world.damage(1, 0);
+        let (disk, images) = (world.disk(1), Arc::new(Mutex::new(Vec::new())));
+        let taken = images.clone();
+        world
+            .disk(1)
+            .on_sync(move || taken.lock().push(disk.after_power_cut()));
+        world.assert_heals(1).await;
+        world.disk(1).on_sync(|| {});
+        let images = std::mem::take(&mut *images.lock());
+        assert!(images.len() > 5);
+        world.stop(1).await;
+        // The other brokers must not hear of these starts, or they would refuse the next image.
+        world.cut_off(1);
+        for image in images {
+            world.start(1, image).await;
+            let log = world.broker(1).topic("old").unwrap().log(0).unwrap();
+            assert_eq!((log.bounds.start(), log.bounds.end()), (0, RECORD_COUNT));
+            let damage = crate::log::repair::verify(&log, &mut |_| {}).unwrap();
+            assert!(damage.iter().all(|it| it.offset == 2), "{damage:?}");
+            world.stop(1).await;
+        }
+    });
+}
+
+#[test]
+fn full_disks_refuse_appends_until_records_are_deleted() {
+    for full in [&[1, 2, 3][..], &[2]] {
+        Runtime::with_seed(1).block_on(async {
+            let world = World::with_segments().await;
+            full.iter()
+                .for_each(|it| world.disk(*it).set_budget(4 << 20));
+            let (log, mut end) = (world.old(1), RECORD_COUNT);
+            let error = loop {
+                match log.append([Record::new(&[7; 50_000])]).await {
+                    Ok(stored) => end = stored.offset() + 1,
+                    Err(error) => break error,
+                }
+                sleep(50).await;
+            };
+            assert_eq!(error.kind(), ErrorKind::NoSpace, "{error}");
+            assert!(
+                end > RECORD_COUNT + 50,
+                "the journals have kept their space: {end}"
+            );
+            let problems = world.node(3).statuses.describe().await.problems();
+            assert!(
+                problems.iter().any(|it| it.ends_with("is full")),
+                "{problems:?}"
+            );
+            world.assert_reads_all(2, 0).await;
+
+            let deletion = Command::DeleteRecords {
+                topic_id: OLD,
+                partition: 0,
+                before: end / 4 * 3,
+            };
+            world
+                .node(1)
+                .context
+                .proposals(2)
+                .submit(deletion, Arc::new(Detached))
+                .unwrap();
+            sleep(1000).await;
+            assert_eq!(log.append([Record::new("x")]).await.unwrap().offset(), end);
+            world.assert_works().await;
+        });
+    }
+}
+
+#[test]
+fn appends_go_on_when_the_only_full_broker_is_stopped() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_segments().await;
+        let disk = world.disk(2);
+        disk.set_budget(disk.used_bytes() / 10 * 11);
+        sleep(500).await;
+        let error = world.old(1).append([Record::new("x")]).await.unwrap_err();
+        assert!(error.to_string().contains("broker 2 is full"), "{error}");
+        world.stop(2).await;
+        sleep(4000).await;
+        world.old(1).append([Record::new("x")]).await.unwrap();
+    });
+}
