@@ -261,6 +261,11 @@ impl Member {
         }
         let takeover = self.takeover(&state.timer, now);
         let mut view = members.view(&state.id, takeover);
+        if presence == Presence::Late {
+            // Its `Resume` is on the way to the leader, and leads to a new assignment. The present
+            // one was made without this member, which would give up its partitions in vain.
+            view.revoked.clear();
+        }
         state.released.retain(|partition, ownership| {
             let released = (partition.clone(), *ownership);
             view.owned.binary_search(&released).is_ok()
