@@ -16,6 +16,7 @@ use crate::cluster::status::Statuses;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{Types, on_disk};
 use crate::error::unless;
+use crate::log::Purges;
 use crate::record::{BatchRef, FRAME_LEN};
 use crate::replication::{CATALOG, data_shards, shard_of};
 use crate::topic::{Replacement, Topic};
@@ -209,7 +210,8 @@ impl Repairs {
 
     /// Fills the new log, and lets it replace the old one.
     async fn rewrite(&self, target: &Target, new: &Arc<Replacement>, doublings: u32) -> Result<()> {
-        let mut from = self.run(target, |it| Ok(it.offsets()?.start)).await?;
+        let begin = |it: &Target| Ok((it.offsets()?.start, it.purges()));
+        let (mut from, purges) = self.run(target, begin).await?;
         loop {
             if self.context.space.room() != Room::Enough {
                 // Going on would make appends fail.
@@ -219,7 +221,10 @@ impl Repairs {
             let records = match self.run(target, move |it| it.read(from)).await? {
                 Local::Records(records) => records,
                 Local::Damage => self.fetch(target, from, doublings).await?,
-                Local::End => match self.run(target, move |it| it.finish(&new, from)).await? {
+                Local::End => match self
+                    .run(target, move |it| it.finish(&new, from, purges))
+                    .await?
+                {
                     None => return Ok(()),
                     Some(damaged) => {
                         from = damaged;
@@ -269,6 +274,11 @@ impl Repairs {
 impl Target {
     fn log(&self) -> Result<ReplicaLog> {
         self.topic.log(self.partition).map(ReplicaLog)
+    }
+
+    fn purges(&self) -> Purges {
+        let key = (self.topic.id(), self.partition);
+        self.shard.machine.purges_of(key)
     }
 
     /// The offsets that the partition has to have. The log is ahead of the state while it copies
@@ -331,12 +341,16 @@ impl Target {
     }
 
     /// Stops the writes to the replica, copies the last batches, and replaces the old log. Returns
-    /// an offset if there is damage among those batches.
-    fn finish(&self, new: &Replacement, mut from: u64) -> Result<Option<u64>> {
+    /// an offset if there is damage among those batches. `purges` are those from before the copy.
+    fn finish(&self, new: &Replacement, mut from: u64, purges: Purges) -> Result<Option<u64>> {
         let log = ReplicaLog(new.log().clone());
         // Most of the time goes into this sync, so the replica need not wait for it.
         log.sync()?;
         let _writing = self.shard.machine.begin_writing_alone()?;
+        if self.purges() != purges {
+            // The new log may have a value without its tombstone.
+            bail!(Conflict, "tombstones were removed during the copy");
+        }
         loop {
             match self.read(from)? {
                 Local::Records(records) => from = self.store(new, from, records)?,
@@ -352,10 +366,6 @@ impl Target {
         }
         new.commit()?;
         // The log keeps this only in memory. Readers need it to notice that they miss tombstones.
-        let purges = self
-            .shard
-            .machine
-            .purges_of((self.topic.id(), self.partition));
         self.log()?.0.allow_purges(purges);
         Ok(None)
     }

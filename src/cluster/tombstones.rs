@@ -77,8 +77,11 @@ pub(crate) async fn purge_tombstones(context: &Arc<Context>, shard: &Shard) -> R
 
 fn find_candidates(context: &Context, shard: u32) -> Result<Vec<Candidate>> {
     let (broker, metadata) = (context.broker.upgrade()?, &context.metadata);
-    let mut candidates = Vec::new();
+    let (mut candidates, damaged) = (Vec::new(), context.damage.all());
     for key in metadata.partitions_of(shard) {
+        if damaged.contains_key(&key) {
+            continue;
+        }
         let found = metadata.with_partition(&broker, key, |log| {
             Ok((log.0.allowed_purges().end, log.0.wanted_purge()?))
         });
@@ -97,12 +100,19 @@ fn find_candidates(context: &Context, shard: u32) -> Result<Vec<Candidate>> {
 }
 
 /// Up to which offsets this broker has compacted some partitions. 0 stands for unknown.
+///
+/// A damaged partition counts as not compacted: its repair may have copied a value that the old log
+/// has dropped since, and then needs the tombstone too.
 pub(crate) async fn compacted_offsets(
     context: &Context,
     keys: Vec<(u128, u32)>,
 ) -> Result<Vec<u64>> {
     let (broker, metadata) = (context.broker.upgrade()?, context.metadata.clone());
+    let damaged = context.damage.all();
     let compacted_to = move |key| {
+        if damaged.contains_key(&key) {
+            return 0;
+        }
         let found = metadata.with_partition(&broker, key, |log| log.0.compacted_to());
         found.ok().flatten().unwrap_or(0)
     };

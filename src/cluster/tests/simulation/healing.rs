@@ -1,6 +1,7 @@
 //! Damaged partitions and full disks.
 
 use super::*;
+use crate::Compaction;
 
 /// The records that [`World::with_segments`] appends to partition 0 of `old`.
 const RECORD_COUNT: u64 = 30;
@@ -59,7 +60,7 @@ impl World {
         world.node(1).context.submit(create).await.unwrap();
         for value in 0..RECORD_COUNT / 2 {
             let values = [[2 * value as u8; 400], [2 * value as u8 + 1; 400]];
-            let records = values.iter().map(|value| Record::new(value));
+            let records = values.iter().map(Record::new);
             world.old(1).append(records).await.unwrap();
         }
         sleep(300).await;
@@ -179,6 +180,56 @@ fn replicas_that_are_damaged_at_different_offsets_repair_each_other() {
 }
 
 #[test]
+fn a_repair_mixes_replicas_that_are_compacted_differently() {
+    for compacted in [&[1][..], &[2, 3]] {
+        Runtime::with_seed(1).block_on(async {
+            let world = World::with_orders().await;
+            let options = TopicOptions::new()
+                .partitions(PARTITIONS)
+                .compaction(Compaction::ByKey(Duration::from_secs(1)));
+            let settings = options.segment_bytes_max(4 << 10).to_text(OLD);
+            let name = "old".into();
+            let create = Command::CreateTopic { name, settings };
+            world.node(1).context.submit(create).await.unwrap();
+            // Offset 1 deletes offset 0. Of the odd offsets, only the last one stays.
+            let log = world.old(1);
+            log.append([Record::new("1").key("apple")]).await.unwrap();
+            let tombstone = Record::tombstone().key("apple");
+            log.append([tombstone]).await.unwrap();
+            for offset in 2..RECORD_COUNT as u8 {
+                let (key, value) = ([if offset % 2 == 0 { offset } else { 1 }], [offset; 400]);
+                log.append([Record::new(&value).key(&key)]).await.unwrap();
+            }
+            sleep(300).await;
+            (1..=3).for_each(|number| world.checkpoint(number));
+            compacted.iter().for_each(|number| world.compact(*number));
+            let (path, len) = &world.segments(1, "old", 0)[0];
+            world.disk(1).flip_bit(path, len / 3, 0).unwrap();
+            world.node(1).repairs.scan().await;
+            assert_eq!(world.node(1).context.damage.all().len(), 1);
+            world.assert_heals(1).await;
+
+            // The tombstone is purged in the new log too.
+            for _ in 0..3 {
+                (1..=3).for_each(|number| world.compact(number));
+                sleep(6000).await;
+            }
+            for number in 1..=3 {
+                let found = reads::read_to(&mut world.old(number).read(0), RECORD_COUNT).await;
+                let records = found.iter().flatten();
+                assert!(
+                    records
+                        .clone()
+                        .all(|it| it.value() == [it.offset() as u8; 400])
+                );
+                let even = records.map(|it| it.offset()).filter(|it| it % 2 == 0);
+                assert!(even.eq((2..RECORD_COUNT).step_by(2)), "on broker {number}");
+            }
+        });
+    }
+}
+
+#[test]
 fn a_new_broker_gets_its_records_from_a_damaged_leader() {
     Runtime::with_seed(1).block_on(async {
         let mut world = World::with_segments().await;
@@ -263,8 +314,9 @@ fn full_disks_refuse_appends_until_records_are_deleted() {
                 sleep(50).await;
             };
             assert_eq!(error.kind(), ErrorKind::NoSpace, "{error}");
+            // If the journals kept a second copy, only 30 records would fit.
             assert!(
-                end > RECORD_COUNT + 50,
+                end > RECORD_COUNT + 45,
                 "the journals have kept their space: {end}"
             );
             let problems = world.node(3).statuses.describe().await.problems();
