@@ -174,6 +174,8 @@ fn recover(
     let processes = broker.topology();
     let mut partitions = Vec::new();
     for topic in logs.topics.values() {
+        // A broker that works alone would keep these files for ever.
+        topic.remove_unfinished_replacements()?;
         let is_input = |inputs: &[String]| inputs.iter().any(|input| input == topic.name());
         let readers = processes.names(broker, |process| is_input(&process.inputs))?;
         for number in 0..topic.partition_count() {
