@@ -3,7 +3,6 @@
 
 use crate::Result;
 use crate::broker::{Alteration, Backend, Broker, Leaders};
-use crate::cluster::disk_limit::ensure_below_limit;
 use crate::cluster::message::{Query, ReadRequest, ReadResponse};
 use crate::cluster::node::Node;
 use crate::cluster::replicas::poisoned;
@@ -276,9 +275,7 @@ impl Route for ShardRoute {
         }
         // A marker is small, and ends a transaction that would keep records from being deleted.
         if !batch.batch().is_control() {
-            let node = node(&self.node)?;
-            ensure_below_limit(&node.context, &node.shards, self.shard)?;
-            node.statuses.ensure_room(self.shard)?;
+            node(&self.node)?.statuses.ensure_room(self.shard)?;
         }
         let command = Command::Append {
             topic_id: self.topic_id,

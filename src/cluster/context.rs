@@ -21,7 +21,6 @@ use openraft::async_runtime::watch::{WatchReceiver, WatchSender};
 use openraft::type_config::TypeConfigExt;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 /// The pause before a request is retried.
@@ -84,8 +83,6 @@ pub(crate) struct Context {
     pub(crate) tasks: Arc<Tasks>,
     pub(crate) broker: WeakBroker,
     pub(crate) metadata: Arc<Metadata>,
-    /// The partitions have reached `disk_bytes_max`, and no retention permits a deletion.
-    pub(crate) is_at_disk_limit: AtomicBool,
     /// Indexed by the number of the shard.
     proposal_queues: Vec<Arc<ProposalQueue>>,
     /// Becomes true when the node has to stop.
@@ -120,7 +117,6 @@ impl Context {
             options,
             broker: broker.downgrade(),
             metadata,
-            is_at_disk_limit: AtomicBool::new(false),
             proposal_queues,
             stop: Types::watch_channel(false).0,
         })
@@ -134,11 +130,14 @@ impl Context {
         self.options.timing.request_timeout()
     }
 
-    /// The sizes of the journals. They are smaller while the disk has little room.
-    pub(crate) fn journal_sizes(&self) -> JournalSizes {
+    /// The sizes for a journal whose last checkpoint has `checkpoint_len` bytes. They are smaller
+    /// while the disk has little room.
+    pub(crate) fn journal_sizes(&self, checkpoint_len: u64) -> JournalSizes {
         let mut sizes = self.options.sizes;
         if self.space.room() != Room::Enough {
-            sizes.checkpoint_bytes /= 16;
+            // An early checkpoint must not need more room than it gives back.
+            let usual = sizes.checkpoint_bytes;
+            sizes.checkpoint_bytes = checkpoint_len.clamp(usual / 16, usual);
             sizes.kept_bytes = 0;
         }
         sizes

@@ -44,7 +44,7 @@ pub struct ClusterDescription {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ShardDescription {
-    /// The number of the shard: 0 for the catalog, and from 1 for the others.
+    /// The number of the shard. The catalog has 0.
     pub number: u32,
     /// The number of the broker that decides the order of the shard's records.
     ///
@@ -104,9 +104,9 @@ pub struct ReplicaDescription {
 pub enum ReplicaState {
     /// The replica lacks at most 100 entries, as far as is known.
     InSync,
-    /// The broker is alive, and its replica is catching up or does not hear the leader.
+    /// The replica is catching up, or does not hear the leader.
     Behind,
-    /// The replica has stopped after a failure, until its broker is opened again or replaced.
+    /// A failure has stopped the replica, until its broker is opened again.
     Stopped,
     /// The broker is not alive.
     Offline,
@@ -148,17 +148,20 @@ pub struct BrokerDescription {
     ///
     /// With the default `round_trip_max`, that means within three seconds.
     pub is_alive: bool,
-    /// How long ago the broker was last heard. `None`: not since the asked broker was opened.
+    /// How long ago the broker was last heard.
+    ///
+    /// `None`: not since the broker that was asked was opened.
     pub silent_for: Option<Duration>,
-    /// The shortest of the last round trips from the broker that was asked to this one.
+    /// The shortest recent round trip from the broker that was asked.
     pub round_trip: Option<Duration>,
     /// Why a broker that is not alive cannot be reached, if that is known.
     pub error: Option<String>,
     /// The free space on the disk of the broker, if that is known.
     pub free_bytes: Option<u64>,
-    /// Whether only the [reserve](super::Cluster::reserved_bytes) of the disk is left.
+    /// Whether appends to the shards in which this broker votes fail with `NoSpace`.
     ///
-    /// Appends to the shards in which this broker votes then fail with `NoSpace`.
+    /// Only the [reserve](super::Cluster::reserved_bytes) of its disk is left, or it has reached its
+    /// `disk_bytes_max` and may delete nothing.
     pub is_full: bool,
 }
 

@@ -214,7 +214,8 @@ impl Node {
         self.context.spawn(self.replicas.clone().maintain());
         if self.context.broker.upgrade()?.disk_bytes_max() < u64::MAX {
             let (context, shards) = (self.context.clone(), self.shards.clone());
-            self.context.spawn(enforce_disk_limit(context, shards));
+            let task = enforce_disk_limit(context, shards, self.statuses.clone());
+            self.context.spawn(task);
         }
         self.context.spawn(self.repairs.clone().scan_always());
         self.has_entered.store(true, Ordering::Release);

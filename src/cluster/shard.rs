@@ -64,7 +64,6 @@ pub(crate) struct Shard {
     pub(crate) is_silent: AtomicBool,
     /// The replicas that have asked this leader to add them.
     pub(crate) joining: Mutex<BTreeMap<u64, BrokerInfo>>,
-
     pub(super) catch_up: Arc<CatchUp>,
     incoming_snapshot: IncomingSnapshot,
     checkpoint: Mutex<LastCheckpoint>,
@@ -516,7 +515,8 @@ impl Shard {
     /// Writes checkpoints, and purges the entries that are no longer needed.
     pub(crate) async fn maintain_journal(&self) -> Result<()> {
         self.incoming_snapshot.clear_if_abandoned();
-        let (metrics, sizes) = (self.metrics(), self.context.journal_sizes());
+        let metrics = self.metrics();
+        let sizes = self.context.journal_sizes(self.machine.checkpoint_len());
         let (bytes, last) = (
             self.journal.appended_bytes(),
             self.checkpoint.lock().appended_bytes,

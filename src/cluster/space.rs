@@ -6,6 +6,7 @@
 
 use crate::disk::DiskSpace;
 use parking_lot::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The default reserve, unless that is more than a quarter of the disk. It has to take what is
 /// written until all brokers have heard that the disk is full, and what they have queued by then.
@@ -29,6 +30,8 @@ pub(crate) struct SpaceWatch {
     reserved_bytes: Option<u64>,
     /// The free bytes are `None` if the disk does not tell them.
     last: Mutex<(Room, Option<u64>)>,
+    /// The partitions have reached `disk_bytes_max`, and no retention permits a deletion.
+    is_at_limit: AtomicBool,
 }
 
 impl SpaceWatch {
@@ -36,7 +39,18 @@ impl SpaceWatch {
         Self {
             reserved_bytes,
             last: Mutex::default(),
+            is_at_limit: AtomicBool::new(false),
         }
+    }
+
+    /// Whether appends have to be refused.
+    pub(crate) fn is_full(&self) -> bool {
+        self.room() == Room::Full || self.is_at_limit.load(Ordering::Relaxed)
+    }
+
+    /// Notes whether `disk_bytes_max` is reached, and returns whether that is news.
+    pub(crate) fn note_limit(&self, is_reached: bool) -> bool {
+        self.is_at_limit.swap(is_reached, Ordering::Relaxed) != is_reached
     }
 
     pub(crate) fn room(&self) -> Room {

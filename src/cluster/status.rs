@@ -182,7 +182,7 @@ impl Statuses {
             version: (context.session, sequence),
             member: context.options.member.clone(),
             free_bytes: context.space.free_bytes(),
-            is_full: context.space.room() == Room::Full,
+            is_full: context.space.is_full(),
             replicas: replicas
                 .map(|shard| (shard.number, self.replica_status(&shard)))
                 .collect(),
@@ -316,7 +316,7 @@ impl Statuses {
         }
     }
 
-    /// Fails with `NoSpace` while a broker that votes in a shard has a full disk.
+    /// Fails with `NoSpace` while a broker that votes in a shard is full.
     ///
     /// A broker that is not alive does not count, so an operator can stop it to let appends go on.
     pub(crate) fn ensure_room(&self, shard: u32) -> Result<()> {
@@ -333,8 +333,8 @@ impl Statuses {
             return Ok(());
         };
         let message = format!(
-            "the disk of broker {number} is full, except for its reserve: delete records or \
-             topics, or give it more space"
+            "broker {number} is full, because it has reached `disk_bytes_max` or the reserve of \
+             its disk: delete records or topics, or give it more space"
         );
         Err(Error::new(ErrorKind::NoSpace, message))
     }

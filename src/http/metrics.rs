@@ -62,7 +62,7 @@ const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset
 /// | `annals_cluster_tolerated_failures` | | how many more brokers can be lost. Alert if it stays at 0 |
 /// | `annals_cluster_broker_alive` | broker | 1 if the broker was heard recently |
 /// | `annals_cluster_broker_free_bytes` | broker | the free space on its disk |
-/// | `annals_cluster_broker_full` | broker | 1 if only the reserve is left, so that appends fail |
+/// | `annals_cluster_broker_full` | broker | 1 if appends fail, because it has reached `disk_bytes_max` or the reserve of its disk |
 /// | `annals_cluster_round_trip_seconds` | broker | the shortest of the last round trips to it |
 /// | `annals_cluster_shard_has_leader` | shard | 1 if the shard has a leader |
 /// | `annals_cluster_shard_leader` | shard | the number of the broker that leads it |

@@ -102,7 +102,7 @@ fn the_limit_of_one_broker_deletes_old_records_everywhere_and_then_refuses_appen
     });
     assert!(events.log_start_offset() < 100);
 
-    let orders = limited
+    let orders = writer
         .create_topic("orders", TopicOptions::new())?
         .partition(0)?;
     let append = || orders.append([Record::new(&record)]).wait();

@@ -109,6 +109,11 @@ impl<T: Content> AtomicFile<T> {
         self.content.lock().clone()
     }
 
+    /// Looks at the content without cloning it.
+    pub(crate) fn with<R>(&self, look: impl FnOnce(&T) -> R) -> R {
+        look(&self.content.lock())
+    }
+
     /// Changes the content. It is on disk when this returns.
     pub(crate) fn update(&self, change: impl FnOnce(&mut T)) -> Result<()> {
         let _writing = self.writing.lock();

@@ -234,6 +234,11 @@ impl StateMachine {
         row.map(|row| row.purges).unwrap_or_default()
     }
 
+    /// The bytes of the state in the last checkpoint.
+    pub(crate) fn checkpoint_len(&self) -> u64 {
+        self.checkpoint.with(|last| last.state.len() as u64)
+    }
+
     /// A clone of the present state.
     pub(crate) fn state(&self) -> State {
         self.inner.lock().state.clone()
