@@ -151,6 +151,7 @@ fn look_for(bug: &Bug<'_>, is_easy: bool, copy: &Path, target: &Path) -> Result<
             .args(match bug.target {
                 "lib" => vec!["--lib"],
                 "cluster" => vec!["--lib", "--features", "cluster-simulation"],
+                "real-cluster" => vec!["--test", "cluster", "--features", "cluster"],
                 other => vec!["--test", other],
             });
         command
