@@ -21,7 +21,6 @@ use crate::cluster::backend::{Handle, NodeCell};
 use crate::cluster::codec::Wire;
 use crate::cluster::command::{Proposal, Sender};
 use crate::cluster::context::{JournalSizes, NodeOptions};
-
 use crate::cluster::message::{CopiedRecords, Request};
 use crate::cluster::node::Node;
 use crate::cluster::proposals::{PROPOSAL_TIMEOUT, ProposalQueue};
@@ -1833,24 +1832,26 @@ fn a_removal_ends_if_the_majority_is_lost_meanwhile() {
             world.add_broker().await;
             let leader = world.node(1);
             assert!(leader.shards.catalog().raft.is_leader());
-            for other in [2, 3] {
-                world
-                    .node(other)
-                    .shards
-                    .catalog()
-                    .raft
-                    .shutdown()
-                    .await
-                    .unwrap();
+            // A broker that runs would have to give up its replicas first.
+            world.stop(number).await;
+            sleep(5000).await;
+            let (catalog, controller) = (leader.shards.catalog(), leader.controller.clone());
+            let members = || *catalog.metrics().membership_config.log_id();
+            let before = members();
+            let removal = Types::spawn(async move { controller.try_remove(number).await });
+            let end = Types::now() + Duration::from_secs(1);
+            while members() == before {
+                assert!(Types::now() < end, "the removal has not begun");
+                nap(100).await;
             }
+            world.cut_off(1);
+            let error = removal.await.unwrap().unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
             // At the second try, `NotFound` would mean success.
-            for _ in 0..2 {
-                let result =
-                    Types::timeout(Duration::from_secs(30), leader.controller.remove(number))
-                        .await
-                        .expect("it ends");
-                assert_eq!(result.unwrap_err().kind(), ErrorKind::Unavailable);
-            }
+            let again = leader.controller.remove(number);
+            let result = Types::timeout(2 * PROPOSAL_TIMEOUT, again).await;
+            let error = result.expect("it ends").unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Unavailable);
         });
     }
 }

@@ -228,6 +228,18 @@ fn nothing_is_lost_if_the_broker_with_the_lost_history_becomes_the_leader() {
             world.net.0.lock().cut.clear();
             sleep(1000).await;
         }
+        // If broker 1 were its last leader, it would resume that role, and broker 3 would stop.
+        let (three, leader) = (world.node(3).shards.get(2).unwrap(), world.leader(2));
+        if !three.raft.is_leader() {
+            leader
+                .raft
+                .trigger()
+                .transfer_leader(three.id)
+                .await
+                .unwrap();
+            until("it leads", || three.raft.is_leader()).await;
+        }
+        drop((three, leader));
         world.run_steps(&[Step::Append(1)], "lost").await;
         let late = world.stop(3).await;
         world.restore(early).await;
@@ -375,6 +387,8 @@ fn a_broker_notices_an_old_directory_also_if_no_peer_answers_at_its_start() {
         world.restart(&[3], SimDisk::after_kill).await;
         world.entered(3).await.unwrap();
         world.log(3).append([Record::new("42")]).await.unwrap();
+        // Both others get the record, so that the next leader has it.
+        sleep(300).await;
         world.stop(3).await;
         world.restart(&[1, 2], SimDisk::after_kill).await;
         let options = NodeOptions {
