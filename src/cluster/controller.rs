@@ -6,13 +6,11 @@ use crate::cluster::context::{Context, MAINTENANCE_INTERVAL};
 use crate::cluster::description::{ClusterDescription, ReplicaState, ShardDescription};
 use crate::cluster::message::Request;
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
-
 use crate::cluster::router::Router;
 use crate::cluster::shard::Shard;
 use crate::cluster::shards::Shards;
-use crate::cluster::status::Statuses;
-
 use crate::cluster::state::shard::PartitionState;
+use crate::cluster::status::Statuses;
 use crate::cluster::tombstones::purge_tombstones;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{BrokerInfo, Types, on_disk};
@@ -264,7 +262,7 @@ impl Controller {
                 "no majority has agreed to remove broker {number}"
             );
         };
-        result.map_err(|error| Error::new(ErrorKind::Unavailable, error.to_string()))?;
+        result.map_err(|error| error!(Unavailable, "broker {number} was not removed: {error}"))?;
         self.leaving.lock().take_if(|(broker, _)| *broker == number);
         Ok(true)
     }

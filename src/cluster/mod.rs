@@ -126,10 +126,7 @@ use std::time::Duration;
 /// assert_eq!(cluster.describe()?.brokers.len(), 1);
 #[doc = example!(end)]
 #[derive(Clone, Debug)]
-#[cfg_attr(
-    test,
-    allow(dead_code, reason = "the simulation starts the node itself")
-)]
+#[cfg_attr(test, allow(dead_code, reason = "simulations start the node"))]
 pub struct Cluster {
     member: BrokerInfo,
     link: Link,
@@ -253,7 +250,7 @@ impl Cluster {
         self
     }
 
-    /// The longest time for a request to another broker, a sync there, and the response.
+    /// The longest time for a request to another broker, including a sync there.
     ///
     /// The heartbeats and all timeouts between brokers follow from it. The default is 100 ms, and
     /// it can be from 10 ms to 2 s. Give all brokers the same.
@@ -468,10 +465,7 @@ impl Cluster {
     }
 
     /// Checks the options, and makes the transport.
-    #[cfg_attr(
-        test,
-        allow(dead_code, reason = "the simulation starts the node itself")
-    )]
+    #[cfg_attr(test, allow(dead_code, reason = "simulations start the node"))]
     fn node_options(&self) -> Result<NodeOptions> {
         let timing = Timing::new(self.round_trip_max)?;
         let transport: Arc<dyn Transport> = match &self.link {

@@ -160,7 +160,7 @@ pub trait Directory: fmt::Debug + Send + Sync {
     /// removed.
     fn remove_directory(&self, name: &str) -> Result<()>;
 
-    /// The size of the file system that has this directory, and how much of it is free.
+    /// The size and the free space of this directory's file system.
     ///
     /// `None` if that cannot be known. A cluster then notices a full disk only when a write fails.
     ///

@@ -163,7 +163,7 @@ impl Console {
         console
     }
 
-    /// A console that gets its broker later, so that probes are answered while that is opened.
+    /// A console that gets its broker later, and answers probes meanwhile.
     ///
     /// A broker of a cluster may wait long for the others. Meanwhile `/alive` succeeds, `/metrics`
     /// has only `annals_ready 0`, and the other routes with data return the status 503.

@@ -19,7 +19,6 @@ use super::appender::{Appender, taken_over};
 use super::output::{BATCH_BYTES, Destination};
 use super::state::{Extent, Migrations, State, Store};
 use crate::partition::Partition;
-
 use crate::record::{Batch, Header, Record, RecordRef, Records, Timestamp, TopicPartition};
 use crate::topology::{CHECKPOINT_HEADER, Checkpoint, VERSION};
 use crate::{Error, Result};
@@ -45,7 +44,6 @@ pub(super) struct Changelog {
     next_start: u64,
     /// Records that are not appended yet.
     batch: Batch,
-
     /// The bytes since the start of the last snapshot, and those of the snapshot.
     bytes: u64,
     snapshot_bytes: u64,

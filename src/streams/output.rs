@@ -5,7 +5,6 @@ use super::appender::Appender;
 use super::operator::Failure;
 use super::test_driver::TestOutput;
 use crate::partition::Partition;
-
 use crate::record::{
     AsRecord, Batch, BatchMark, BatchProducer, Header, Record, RecordRef, Timestamp,
 };

@@ -39,8 +39,8 @@ pub const SINGLE_PARTITION: Advice = Advice(
 );
 pub const OF_CLUSTER: Advice = Advice(
     1,
-    "let a program that is a broker of this cluster do it; consume, topic list, topic describe, \
-     dump and verify work",
+    "name a running broker that serves Kafka's clients with --bootstrap; consume, topic list, \
+     topic describe, dump and verify work on the directory",
 );
 #[cfg(feature = "cluster")]
 pub const WRONG_CLUSTER: Advice = Advice(

@@ -111,7 +111,6 @@ impl State {
         }
         self.catalog.raise_level(members);
         // Forget the sessions and group members of nodes that have left the cluster.
-
         self.sessions
             .retain(|node, _| members.get_node(node).is_some());
         self.catalog.forget_removed_nodes(members);

@@ -36,7 +36,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// cannot use up the file descriptors of the process.
 const HANDSHAKES_MAX: usize = 100;
 const ADDRESS_LEN_MAX: u32 = 1000;
-
 /// The pause between attempts to connect. Frames that are sent meanwhile are dropped.
 const CONNECT_PAUSE: Duration = Duration::from_millis(50);
 /// If sending a frame takes longer, the connection is closed. Otherwise a peer that has vanished
