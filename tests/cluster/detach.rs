@@ -7,6 +7,7 @@ use annals::disk::SimDisk;
 use annals::{Broker, ErrorKind, Record, Result, StartAt, TopicOptions};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::Instant;
 
 /// The topic `orders` gets three partitions, one in each shard, with ten records each. The group
 /// `billing` commits offset 7 in all of them.
@@ -123,10 +124,11 @@ fn open_transactions_are_aborted() -> Result<()> {
     let broker = &servers[2].broker;
     let orders = broker.create_topic("orders", TopicOptions::new().partitions(3))?;
     let mut producer = broker.transactional_producer("shop").build()?;
-    let is_over = AtomicBool::new(false);
-    let images = thread::scope(|scope| {
+    let (is_over, start) = (AtomicBool::new(false), Instant::now());
+    let image = thread::scope(|scope| {
         scope.spawn(|| {
-            while !is_over.load(Ordering::Relaxed) {
+            // The time limit ends the scope if the other thread panics.
+            while !is_over.load(Ordering::Relaxed) && start.elapsed().as_secs() < 120 {
                 let mut transaction = producer.begin().unwrap();
                 transaction.send(&orders, Record::new("42")).unwrap();
                 transaction.commit().unwrap();
@@ -144,7 +146,7 @@ fn open_transactions_are_aborted() -> Result<()> {
     });
     servers.clear();
 
-    let alone = Broker::options().open_in(images.root())?;
+    let alone = Broker::options().open_in(image.root())?;
     let (orders, before) = (alone.topic("orders")?, values(&alone, "orders").len());
     let mut producer = alone.transactional_producer("shop").build()?;
     let mut transaction = producer.begin()?;

@@ -83,6 +83,19 @@ fn drain<S: annals::streams::State>(process: &mut Process<'_, S>) -> Result<()> 
     Ok(())
 }
 
+/// Runs the last member until the first `count` payments have their alerts, and checks those. The
+/// earlier members may not have left the group yet, so one poll need not find all partitions.
+fn assert_alerts(broker: &Broker, count: u64) -> Result<()> {
+    let (mut process, expected) = (fraud(broker)?, expected_alerts(count));
+    assert!(expected.len() as u64 > count / 30);
+    let found = wait_for("last alert", || {
+        drain(&mut process).unwrap();
+        Some(sorted_values(broker, "alerts")).filter(|it| it.len() >= expected.len())
+    });
+    assert_eq!(found, expected);
+    Ok(())
+}
+
 /// A member of the process in a thread of its own.
 struct Member {
     is_over: Arc<AtomicBool>,
@@ -136,15 +149,7 @@ fn each_alert_comes_once_although_brokers_are_killed() -> Result<()> {
         members.insert(at, Member::start(&servers[at])?);
     }
     members.into_iter().try_for_each(Member::finish)?;
-    drain(&mut fraud(&servers[0].broker)?)?;
-
-    let expected = expected_alerts(kill_count * PER_KILL);
-    assert!(expected.len() as u64 > 10 * kill_count);
-    let found = wait_for("copy", || {
-        Some(sorted_values(&servers[0].broker, "alerts")).filter(|it| it.len() >= expected.len())
-    });
-    assert_eq!(found, expected);
-    Ok(())
+    assert_alerts(&servers[0].broker, kill_count * PER_KILL)
 }
 
 #[test]
@@ -178,9 +183,7 @@ fn a_member_that_was_cut_off_repeats_no_result() -> Result<()> {
     // The next member must not begin at what the old one has tried to store.
     pay(one, 600..900)?;
     drain(&mut fraud(two)?)?;
-    drain(&mut fraud(one)?)?;
-    assert_eq!(sorted_values(one, "alerts"), expected_alerts(900));
-    Ok(())
+    assert_alerts(one, 900)
 }
 
 #[test]
@@ -201,8 +204,12 @@ fn a_process_goes_on_from_one_broker_to_a_cluster_and_its_backup() -> Result<()>
     let in_use = servers[2].broker.delete_topic("payments").unwrap_err();
     assert_eq!(in_use.kind(), ErrorKind::InUse);
     member.finish()?;
-    servers[2].broker.delete_process("fraud")?;
-    assert!(servers[0].broker.processes()?.is_empty());
+    wait_for("deletion", || {
+        servers[2].broker.delete_process("fraud").ok()
+    });
+    wait_for("copy", || {
+        servers[0].broker.processes().ok().filter(Vec::is_empty)
+    });
 
     assert!(Cluster::detach_in(backup.root(), &[])?.is_consistent);
     let restored = Broker::options().open_in(backup.root())?;
