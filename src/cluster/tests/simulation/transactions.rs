@@ -271,6 +271,7 @@ fn transactions_are_whole_whatever_happens_to_the_brokers() {
                     world.disturb().await;
                 }
                 world.net.0.lock().bad_percent = 0;
+                world.net.0.lock().latency = 0;
                 world.net.0.lock().copy_delay = 0;
                 world.net.0.lock().yes_delay = 0;
                 let has_committed =
@@ -292,6 +293,7 @@ fn transactions_are_whole_whatever_happens_to_the_brokers() {
                         && have_applied_the_same(&servers)
                 })
                 .await;
+                world.assert_heals(1).await;
                 compare_states(&world.servers.lock());
                 for job in jobs {
                     job.check(&world).await;
