@@ -136,8 +136,8 @@ pub(super) fn oldest_evictable(log: &Log) -> Option<Evictable> {
     let (bases, names): (Vec<_>, Vec<_>) = log.segments.list().into_iter().unzip();
     let facts = first_facts(log, &bases)?;
     let age = log.time().saturating_sub(facts.last_append);
-    // A broker that works alone refuses the commit of a transaction that has lost records. The
-    // coordinator of a cluster could not tell, but there an abort needs no space within the limit.
+    // A broker that works alone refuses the commit of a transaction that has lost records. With an
+    // external cleanup nobody could tell, but there an abort needs no space within the limit.
     let is_external = log.shared.cleanup == Cleanup::External;
     let kept_from = log.bounds.held_back_from().filter(|_| is_external);
     if kept_from.is_some_and(|first| bases.get(1).is_none_or(|end| first < *end)) {
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_gives_up_no_records_of_an_open_transaction() -> Result<()> {
+    fn an_external_cleanup_spares_an_open_transaction() -> Result<()> {
         use crate::log::producer_state::tests::{marker, plain, transactional};
         use crate::record::{Condition, Outcome};
 
