@@ -51,6 +51,15 @@ CLIENT = {
     **QUIET,
 }
 READER = {**CLIENT, "enable.auto.commit": False, "fetch.wait.max.ms": 100}
+# librdkafka 2.16 drops its handles of brokers when all brokers are down, or when the metadata no
+# longer lists one. But it keeps the old handle of a group's coordinator in a cache. The next
+# send_offsets_to_transaction waits for that handle to connect, ignores its own timeout, and looks
+# again only when a connection opens or closes. It does the same with Apache Kafka 4.4.
+# The first setting keeps the handles when all brokers are down. In a cluster, the second one ends
+# the wait by closing an idle connection.
+COPIER = {"metadata.recovery.strategy": "none"}
+if broker_count > 1:
+    COPIER["connections.max.idle.ms"] = 3000
 history = History()
 # Counts the successes of each client.
 progress = collections.Counter()
@@ -117,9 +126,9 @@ def send_idempotently(name):
     assert producer.flush(TIMEOUT) == 0
 
 
-def transactional_producer(name):
+def transactional_producer(name, settings=None):
     """A new producer, which has ended what its predecessor has left open."""
-    producer = Producer({**CLIENT, "transactional.id": name, "linger.ms": 1})
+    producer = Producer({**CLIENT, **(settings or {}), "transactional.id": name, "linger.ms": 1})
     producer.init_transactions(TIMEOUT)
     return producer
 
@@ -169,7 +178,7 @@ def copy(name):
     """Copies "plain" to "copies". After an error, it starts anew from the committed offsets."""
     group = {"group.id": name, "session.timeout.ms": 6000, "heartbeat.interval.ms": 200}
     while not stop_reading.is_set():
-        producer, batch = transactional_producer(name), []
+        producer, batch = transactional_producer(name, COPIER), []
         consumer = Consumer({**READER, **group, "auto.offset.reset": "earliest"})
         # After a rebalance the consumer reads these records again.
         consumer.subscribe(["plain"], on_revoke=lambda *_: batch.clear())
