@@ -9,7 +9,7 @@
 use crate::Result;
 use crate::error::Reason;
 use crate::receipt::Durability;
-use crate::record::TimestampSource;
+use crate::record::{Compression, TimestampSource};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::ops::RangeInclusive;
@@ -18,6 +18,7 @@ use std::time::Duration;
 const DEFAULT_SEGMENT_BYTES: u64 = 64 << 20;
 const DEFAULT_SEGMENT_AGE: Duration = Duration::from_secs(7 * 86_400);
 const DEFAULT_COMPACTION_LAG: Duration = Duration::from_secs(7 * 86_400);
+const DEFAULT_DIRTY_PERCENT: u8 = 50;
 /// The smallest segment size that is derived from a retention by size. It has a minimum because
 /// each segment costs syncs.
 const DERIVED_SEGMENT_BYTES_MIN: u64 = 16 << 10;
@@ -62,6 +63,12 @@ pub struct TopicOptions {
     ///
     /// [`TopicOptions::compaction_lag`] is the time that applies.
     pub compaction_lag_max: Option<Duration>,
+    /// The age from which a record replaces earlier ones, if set.
+    pub compaction_lag_min: Option<Duration>,
+    /// The percentage of new bytes in the log at which a compaction begins.
+    pub compaction_dirty_percent: u8,
+    /// The codec in which the Kafka server stores its clients' batches, if set.
+    pub kafka_compression: Option<Compression>,
     /// Which timestamps records get.
     pub timestamps: TimestampSource,
     /// The level that receipts wait for.
@@ -80,6 +87,9 @@ impl Default for TopicOptions {
             retention: Retention::Forever,
             compaction: Compaction::Off,
             compaction_lag_max: None,
+            compaction_lag_min: None,
+            compaction_dirty_percent: DEFAULT_DIRTY_PERCENT,
+            kafka_compression: None,
             timestamps: TimestampSource::Producer,
             durability: Durability::Durable,
             read_level: Durability::Durable,
@@ -210,6 +220,48 @@ impl TopicOptions {
         #[doc(alias = "max.compaction.lag.ms")]
         compaction_lag_max: Duration => compaction_lag_max;
 
+        /// The age from which a record replaces earlier ones.
+        ///
+        /// A reader that is less than this behind sees every change of a key. By default there is
+        /// no such time. It must be at least a second, and at most `compaction_lag_max`, whose
+        /// default grows to twice this time. [`Partition::compact`](crate::Partition::compact)
+        /// does not wait for it.
+        ///
+        #[doc = setter_example!()]
+        /// // The history of each price is complete for the last day.
+        /// let day = Duration::from_secs(86_400);
+        /// let options = TopicOptions::new()
+        ///     .compaction(Compaction::ByKey(day))
+        ///     .compaction_lag_min(day);
+        #[doc = example!(end)]
+        #[doc(alias = "min.compaction.lag.ms")]
+        compaction_lag_min: Duration => compaction_lag_min;
+
+        /// The percentage of new bytes in the log at which a compaction begins.
+        ///
+        /// The default is 50. A lower value keeps the log smaller, and rewrites it more often. Only
+        /// complete segments count.
+        ///
+        #[doc = setter_example!()]
+        /// let options = TopicOptions::new()
+        ///     .compaction(Compaction::ByKey(Duration::from_secs(86_400)))
+        ///     .compaction_dirty_percent(10);
+        #[doc = example!(end)]
+        #[doc(alias = "min.cleanable.dirty.ratio")]
+        compaction_dirty_percent: u8 => compaction_dirty_percent;
+
+        /// The codec in which the Kafka server stores the batches of its clients.
+        ///
+        /// By default, a batch stays as its client has sent it. With a codec, the server compresses
+        /// each batch again that has another one, unless that would make it larger. Producers of
+        /// this process have their own [`compression`](crate::ProducerOptions::compression).
+        ///
+        #[doc = setter_example!()]
+        /// let options = TopicOptions::new().kafka_compression(Compression::Zstd);
+        #[doc = example!(end)]
+        #[doc(alias = "compression.type")]
+        kafka_compression: Compression => kafka_compression;
+
         /// Which timestamps records get.
         ///
         /// The default is [`TimestampSource::Producer`].
@@ -265,7 +317,12 @@ impl TopicOptions {
 
     /// The time after which replaced and deleted records are erased, if any.
     pub fn compaction_lag(&self) -> Option<Duration> {
-        let default = (self.compaction != Compaction::Off).then_some(DEFAULT_COMPACTION_LAG);
+        let twice_lag_min = self
+            .compaction_lag_min
+            .unwrap_or_default()
+            .saturating_mul(2);
+        let default = DEFAULT_COMPACTION_LAG.max(twice_lag_min);
+        let default = (self.compaction != Compaction::Off).then_some(default);
         self.compaction_lag_max.or(default)
     }
 
@@ -306,6 +363,9 @@ impl TopicOptions {
             retention_bytes: _,
             tombstone_age,
             compaction_lag_max,
+            compaction_lag_min,
+            compaction_dirty_percent,
+            kafka_compression: _,
             timestamps: _,
             durability: _,
             read_level: _,
@@ -317,6 +377,18 @@ impl TopicOptions {
         check_range("batch_bytes_max", batch_bytes_max, 1 << 10..=64 << 20)?;
         check_age("segment_age_max", segment_age_max)?;
         check_age("compaction_lag_max", compaction_lag_max)?;
+        check_age("compaction_lag_min", compaction_lag_min)?;
+        if compaction_lag_max.is_some_and(|lag_max| compaction_lag_min > Some(lag_max)) {
+            bail!(
+                InvalidInput,
+                "compaction_lag_min must not be longer than compaction_lag_max"
+            );
+        }
+        check_range(
+            "compaction_dirty_percent",
+            compaction_dirty_percent,
+            0..=100,
+        )?;
         check_age("the age of the retention", retention_age)?;
         check_age("the time for which tombstones stay", tombstone_age)
     }
@@ -511,9 +583,10 @@ pub enum Compaction {
     Off,
     /// Only the last record of each key stays.
     ///
-    /// The [`Retention`] can delete that record, too. Earlier records are removed when half of the
-    /// log is not compacted yet, and after [`compaction_lag_max`](TopicOptions::compaction_lag_max)
-    /// at the latest. A partition with a damaged record is not compacted until it is repaired.
+    /// The [`Retention`] can delete that record, too. By default, earlier records are removed when
+    /// half of the log is not compacted yet, and after
+    /// [`compaction_lag_max`](TopicOptions::compaction_lag_max) at the latest. A partition with a
+    /// damaged record is not compacted until it is repaired.
     ///
     /// A record without a value, a tombstone, deletes its key. It stays for at least this time, so
     /// that readers see it. A reader that begins at the start of the log ends with the last value
@@ -585,9 +658,19 @@ pub struct FlatOptions {
     pub tombstone_age: Option<Duration>,
     #[serde(rename = "compaction_lag_max_ms", with = "millis", default)]
     pub compaction_lag_max: Option<Duration>,
+    #[serde(rename = "compaction_lag_min_ms", with = "millis", default)]
+    pub compaction_lag_min: Option<Duration>,
+    #[serde(default = "default_dirty_percent")]
+    pub compaction_dirty_percent: u8,
+    #[serde(default)]
+    pub kafka_compression: Option<Compression>,
     pub timestamps: TimestampSource,
     pub durability: Durability,
     pub read_level: Durability,
+}
+
+fn default_dirty_percent() -> u8 {
+    DEFAULT_DIRTY_PERCENT
 }
 
 impl FlatOptions {
@@ -612,6 +695,9 @@ impl From<TopicOptions> for FlatOptions {
             retention: Retention { age, bytes },
             compaction,
             compaction_lag_max,
+            compaction_lag_min,
+            compaction_dirty_percent,
+            kafka_compression,
             timestamps,
             durability,
             read_level,
@@ -628,6 +714,9 @@ impl From<TopicOptions> for FlatOptions {
                 Compaction::ByKey(age) => Some(age),
             },
             compaction_lag_max,
+            compaction_lag_min,
+            compaction_dirty_percent,
+            kafka_compression,
             timestamps,
             durability,
             read_level,
@@ -650,6 +739,9 @@ impl From<FlatOptions> for TopicOptions {
                 .tombstone_age
                 .map_or(Compaction::Off, Compaction::ByKey),
             compaction_lag_max: flat.compaction_lag_max,
+            compaction_lag_min: flat.compaction_lag_min,
+            compaction_dirty_percent: flat.compaction_dirty_percent,
+            kafka_compression: flat.kafka_compression,
             timestamps: flat.timestamps,
             durability: flat.durability,
             read_level: flat.read_level,
@@ -697,6 +789,9 @@ mod tests {
             },
             compaction: Compaction::ByKey(age),
             compaction_lag_max: Some(4 * age),
+            compaction_lag_min: Some(age),
+            compaction_dirty_percent: 7,
+            kafka_compression: Some(Compression::Lz4),
             timestamps: TimestampSource::Append,
             durability: Durability::Written,
             read_level: Durability::Written,

@@ -7,11 +7,13 @@ use crate::broker::Broker;
 use crate::coordinator::MemberId;
 use crate::kafka::access::{Access, Operation, Resource};
 use crate::kafka::codes::Answer;
+use crate::kafka::group_settings::GroupSettingsStore;
 use crate::kafka::leaders::ClusterView;
 use crate::kafka::memory::{Memory, Reservation};
 use crate::kafka::options::KafkaOptions;
 use crate::kafka::scram::{Challenge, Hash};
-use crate::kafka::users::{USERS_TOPIC, Users};
+use crate::kafka::stored::is_server_topic;
+use crate::kafka::users::Users;
 use crate::kafka::wire::{Endpoint, StrBytes, Uuid};
 use crate::partition::Partition;
 use crate::receipt::Receipt;
@@ -34,6 +36,7 @@ pub(crate) struct Service {
     pub(crate) broker: Broker,
     pub(crate) options: KafkaOptions,
     pub(crate) users: Users,
+    pub(crate) group_settings: GroupSettingsStore,
     pub(crate) memory: Arc<Memory>,
     /// Limits how many compressed batches are checked at a time. Each may expand to many megabytes.
     pub(crate) decompression: Arc<Memory>,
@@ -129,6 +132,7 @@ impl Service {
         Ok(Arc::new(Self {
             broker: broker.clone(),
             users: Users::new(broker, std::mem::take(&mut options.passwords))?,
+            group_settings: GroupSettingsStore::new(broker),
             memory: Memory::new(options.memory_bytes_max),
             decompression: Memory::new(decompressed_bytes),
             advertised: advertised.map_err(|error: Error| error.at("the advertised address"))?,
@@ -266,8 +270,7 @@ impl Call {
     }
 
     pub(crate) fn may(&self, operation: Operation, resource: Resource<'_>) -> bool {
-        // Some file systems ignore the case of letters.
-        if matches!(resource, Resource::Topic(name) if name.eq_ignore_ascii_case(USERS_TOPIC)) {
+        if matches!(resource, Resource::Topic(name) if is_server_topic(name)) {
             return false;
         }
         let access = Access {

@@ -1,11 +1,13 @@
-//! Describing and changing the settings of topics and brokers.
+//! Describing and changing the settings of topics, groups and brokers.
 //!
 //! A topic stores its [`TopicOptions`](crate::TopicOptions), and not the texts that a client has
 //! sent. So a client is always told the values that apply.
 
+use crate::coordinator::ensure_group_name;
 use crate::kafka::access::{Operation, Resource};
 use crate::kafka::call::Call;
 use crate::kafka::codes::{Answer, outcome};
+use crate::kafka::group_settings::GroupSettings;
 use crate::kafka::options::MissingTopics;
 use crate::kafka::wire::describe_configs_request::DescribeConfigsResource;
 use crate::kafka::wire::describe_configs_response::{
@@ -17,7 +19,8 @@ use crate::kafka::wire::{
     incremental_alter_configs_response,
 };
 use crate::protocol::configs::{
-    BROKER, Change, DELETE, SET, SETTINGS, SOURCE_BROKER, TOPIC, TopicConfig, Type, entry, show_age,
+    BROKER, Change, DELETE, GROUP, SET, SETTINGS, SOURCE_BROKER, TOPIC, TopicConfig, Type, entry,
+    show_age,
 };
 use std::collections::HashSet;
 
@@ -67,6 +70,11 @@ fn describe_resource(call: &Call, resource: &DescribeConfigsResource) -> Answer<
             let options = call.visible_topic(name)?.options();
             let defaults = call.service().options.topic_defaults;
             Ok(TopicConfig::describe(options, defaults, call.cluster().replica_count()).collect())
+        }
+        GROUP => {
+            call.authorize_seeing(Resource::Group(name))?;
+            ensure_group_name(name)?;
+            Ok(call.service().group_settings.get(name)?.describe())
         }
         BROKER => describe_broker(call, name),
         other => refuse!(
@@ -138,11 +146,11 @@ pub(crate) async fn alter_configs(
 ) -> AlterConfigsResponse {
     let mut response = AlterConfigsResponse::default();
     for resource in request.resources {
-        let resets = SETTINGS.iter().map(|it| (DELETE, it.name, None));
         let given = resource.configs.iter();
         let given = given.map(|it| (SET, &*it.name, it.value.as_deref()));
         let alteration = Alteration {
-            changes: resets.chain(given).collect(),
+            changes: given.collect(),
+            resets_others: true,
             is_validation: request.validate_only,
         };
         let altered = alteration.apply(&call, resource.resource_type, &resource.resource_name);
@@ -169,6 +177,7 @@ pub(crate) async fn incremental_alter_configs(
         let changes = changes.map(|it| (it.config_operation, &*it.name, it.value.as_deref()));
         let alteration = Alteration {
             changes: changes.collect(),
+            resets_others: false,
             is_validation: request.validate_only,
         };
         let altered = alteration.apply(&call, resource.resource_type, &resource.resource_name);
@@ -188,22 +197,71 @@ pub(crate) async fn incremental_alter_configs(
 /// Changes of one resource, which are made all or not at all.
 struct Alteration<'a> {
     changes: Vec<Change<'a>>,
+    /// Whether the settings that no change names get their defaults.
+    resets_others: bool,
     is_validation: bool,
 }
 
 impl Alteration<'_> {
     fn apply(&self, call: &Call, resource_type: i8, name: &str) -> Answer<()> {
-        if resource_type != TOPIC {
-            call.authorize(Operation::Administer, Resource::Cluster)?;
-            refuse!(
+        match resource_type {
+            TOPIC => self.apply_to_topic(call, name),
+            GROUP => self.apply_to_group(call, name),
+            BROKER => self.ensure_broker_satisfies(call, name),
+            other => refuse!(
                 INVALID_REQUEST,
-                "only the settings of topics can be changed while the server runs"
-            );
+                "resources of type {other} have no settings"
+            ),
         }
+    }
+
+    fn apply_to_group(&self, call: &Call, name: &str) -> Answer<()> {
+        call.authorize(Operation::Administer, Resource::Group(name))?;
+        ensure_group_name(name)?;
+        let change = |old: GroupSettings| {
+            let kept = if self.resets_others {
+                GroupSettings::default()
+            } else {
+                old
+            };
+            kept.with(&self.changes)
+        };
+        let store = &call.service().group_settings;
+        if self.is_validation {
+            return change(store.get(name)?).map(drop);
+        }
+        store.alter(name, change)
+    }
+
+    /// The settings of a broker are fixed while it runs, so a change must not need any.
+    fn ensure_broker_satisfies(&self, call: &Call, name: &str) -> Answer<()> {
+        call.authorize(Operation::Administer, Resource::Cluster)?;
+        let present = describe_broker(call, name)?;
+        for &(operation, name, value) in &self.changes {
+            let is_present = |it: &Entry| &*it.name == name && it.value.as_deref() == value;
+            // Also in Kafka, these settings apply only to a listener that offers Kerberos.
+            let is_irrelevant = name.starts_with("sasl.kerberos.");
+            let is_satisfied = operation == DELETE
+                || is_irrelevant
+                || operation == SET && present.iter().any(is_present);
+            if !is_satisfied {
+                refuse!(
+                    INVALID_REQUEST,
+                    "{name} cannot be changed while the server runs"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn apply_to_topic(&self, call: &Call, name: &str) -> Answer<()> {
         let topic = call.topic(name, Operation::Administer)?;
         let defaults = TopicConfig::of(call.service().options.topic_defaults);
         let change = |old| {
             let mut config = TopicConfig::of(old).with_replicas(call.cluster().replica_count());
+            for setting in SETTINGS.iter().filter(|_| self.resets_others) {
+                config.change(&(DELETE, setting.name, None), &defaults)?;
+            }
             for change in &self.changes {
                 config.change(change, &defaults)?;
             }

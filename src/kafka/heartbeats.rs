@@ -25,17 +25,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A member is removed after this time without a heartbeat. It is Kafka's default.
-const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
-
-/// The time between two heartbeats. A member hears of a change in its group no sooner.
-///
-/// It is Kafka's default, and must not be much shorter. librdkafka closes the connection if a
-/// heartbeat takes longer than this, and so loses the slow commit behind which it has waited.
-const HEARTBEAT_INTERVAL_MILLIS: i32 = 5000;
-
 /// The time between two heartbeats of a member that waits for its first partitions.
-const WAITING_INTERVAL_MILLIS: i32 = 1000;
+const WAITING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a heartbeat waits for an assignment that is due.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -72,13 +63,16 @@ async fn respond(call: &Call, request: &Request) -> Answer<Response> {
         JOIN if request.member_id.is_empty() => new_member_id(call)?,
         _ => checked_id(&request.member_id)?,
     };
+    let settings = call.service().group_settings.get(&group.name);
+    let settings = settings.map_err(to_refusal)?;
+    let session_timeout = settings.session_timeout();
     let is_up_to_date = match request.member_epoch {
         JOIN => {
-            join(call, &group, &id, request).await?;
+            join(call, &group, &id, request, session_timeout).await?;
             true
         }
         LEAVE | LEAVE_STATIC => return leave(&group, &id, request).await,
-        1.. => update(call, &group, &id, request).await?,
+        1.. => update(call, &group, &id, request, session_timeout).await?,
         epoch => refuse!(INVALID_REQUEST, "no member has the epoch {epoch}"),
     };
     let reported = request.topic_partitions.as_ref().map(|topics| {
@@ -100,13 +94,14 @@ async fn respond(call: &Call, request: &Request) -> Answer<Response> {
         let is_waiting = members.is_assignment_due()
             || members.has_leader()
             || members.places().any(|(_, holders)| is_awaited(holders));
+        let mut interval = settings.heartbeat_interval();
+        if is_waiting && kept.is_empty() && revoked.is_empty() {
+            interval = interval.min(WAITING_INTERVAL);
+        }
         let mut response = message!(Response {
             member_id: Some((*id).into()),
             member_epoch: to_wire_epoch(progress.epoch),
-            heartbeat_interval_ms: match is_waiting && kept.is_empty() && revoked.is_empty() {
-                true => WAITING_INTERVAL_MILLIS,
-                false => HEARTBEAT_INTERVAL_MILLIS,
-            },
+            heartbeat_interval_ms: interval.as_millis().try_into().unwrap_or(i32::MAX),
         });
         // After an error, a client sends all fields, and expects all of them.
         let is_complete = request.rebalance_timeout_ms >= 0 && reported.is_some();
@@ -122,7 +117,13 @@ async fn respond(call: &Call, request: &Request) -> Answer<Response> {
     })
 }
 
-async fn join(call: &Call, group: &GroupCall<'_>, id: &MemberId, request: &Request) -> Answer<()> {
+async fn join(
+    call: &Call,
+    group: &GroupCall<'_>,
+    id: &MemberId,
+    request: &Request,
+    session_timeout: Duration,
+) -> Answer<()> {
     let has_topics =
         request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
     if request.rebalance_timeout_ms < 0 || !has_topics {
@@ -143,7 +144,7 @@ async fn join(call: &Call, group: &GroupCall<'_>, id: &MemberId, request: &Reque
         client_id: client_id(call),
         subscription: Default::default(),
         assignors: to_assignors(UNIFORM)?,
-        session_timeout: SESSION_TIMEOUT,
+        session_timeout,
         remote: Some(Box::new(remote)),
     };
     change_profile(call, request, &mut profile)?;
@@ -165,6 +166,7 @@ async fn update(
     group: &GroupCall<'_>,
     id: &MemberId,
     request: &Request,
+    session_timeout: Duration,
 ) -> Answer<bool> {
     let (old, is_up_to_date) = group.read(|members| {
         ensure_instance(members, id, request.instance_id.as_deref())?;
@@ -178,6 +180,7 @@ async fn update(
     })?;
     group.note_heartbeat(id);
     let mut new = old.clone();
+    new.session_timeout = session_timeout;
     change_profile(call, request, &mut new)?;
     if new != old {
         group.submit(id, Action::Update(new)).await?;

@@ -22,7 +22,7 @@
 //                   one `async fn` for each API. They know no socket and need no runtime
 //     coordination  the way of such a function to the coordinator of the groups
 //     call          what such a function can use: the broker, the client, permissions, a timeout
-//     leaders  options  users  access  tls  memory  partition_lists  socket
+//     leaders  options  users  group_settings  stored  access  tls  memory  partition_lists  socket
 
 mod access;
 mod apis;
@@ -32,6 +32,7 @@ mod configs;
 mod connection;
 mod coordination;
 mod fetch;
+mod group_settings;
 mod groups;
 mod heartbeats;
 mod leaders;
@@ -45,6 +46,7 @@ mod replicas;
 mod sasl;
 mod server;
 mod socket;
+mod stored;
 mod tls;
 mod topics;
 mod transactions;

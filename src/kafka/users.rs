@@ -4,28 +4,19 @@
 //! cluster know them. The key is the number of the hash function and the user's name. The value is
 //! the [`Credential`] as JSON.
 
+use crate::Result;
 use crate::broker::Broker;
-use crate::error::unless;
 use crate::kafka::scram::{Credential, Hash, secret_bytes};
+use crate::kafka::stored::{StoredTable, USERS_TOPIC};
 use crate::receipt::Receipt;
 use crate::record::Record;
-use crate::settings::{Compaction, TopicOptions};
-use crate::table::Table;
-use crate::{ErrorKind, Result};
-use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::time::Duration;
-
-/// The topic with the added users. No client can see or use it.
-pub(crate) const USERS_TOPIC: &str = "__kafka_users";
 
 pub(crate) type Credentials = BTreeMap<(String, Hash), Credential>;
 
 pub(crate) struct Users {
-    broker: Broker,
     configured: Credentials,
-    /// The content of `USERS_TOPIC`, with the id of that topic.
-    stored: Mutex<Option<(u128, Table)>>,
+    stored: StoredTable,
     /// Salts are derived from this, so that a user who does not exist has a constant one, too.
     salt_key: [u8; 32],
 }
@@ -33,9 +24,8 @@ pub(crate) struct Users {
 impl Users {
     pub(crate) fn new(broker: &Broker, passwords: BTreeMap<String, String>) -> Result<Self> {
         let mut users = Self {
-            broker: broker.clone(),
             configured: Credentials::new(),
-            stored: Mutex::default(),
+            stored: StoredTable::new(broker, USERS_TOPIC),
             salt_key: secret_bytes()?,
         };
         for (name, password) in passwords {
@@ -67,7 +57,9 @@ impl Users {
         if let Some(credential) = self.configured.get(&(name.to_owned(), hash)) {
             return Ok(Some(credential.clone()));
         }
-        let found = self.read_stored(|table| table.latest(&key(name, hash)).and_then(decode))?;
+        let found = self
+            .stored
+            .read(|table| table.latest(&key(name, hash)).and_then(decode))?;
         Ok(found.flatten())
     }
 
@@ -83,7 +75,9 @@ impl Users {
             let name = String::from_utf8(name.to_vec()).ok()?;
             Some(((name, hash), decode(value)?))
         };
-        let stored = self.read_stored(|table| table.iter().filter_map(entry).collect())?;
+        let stored = self
+            .stored
+            .read(|table| table.iter().filter_map(entry).collect())?;
         let mut all: Credentials = stored.unwrap_or_default();
         all.extend(self.configured.clone());
         Ok(all)
@@ -95,9 +89,6 @@ impl Users {
         name: &str,
         changes: &[(Hash, Option<Credential>)],
     ) -> Result<Receipt> {
-        let compaction = Compaction::ByKey(Duration::from_secs(86_400));
-        let options = TopicOptions::new().compaction(compaction);
-        let topic = self.broker.ensure_topic(USERS_TOPIC, options)?;
         let encode = |it| serde_json::to_vec(it).expect("numbers fit into JSON");
         let entries: Vec<_> = changes
             .iter()
@@ -107,21 +98,7 @@ impl Users {
             Some(value) => Record::new(value).key(key),
             None => Record::tombstone().key(key),
         });
-        Ok(topic.partition(0)?.append(records))
-    }
-
-    /// Brings the table up to date and reads it. `None` if no user was ever added.
-    fn read_stored<T>(&self, read: impl FnOnce(&Table) -> T) -> Result<Option<T>> {
-        let Some(topic) = unless(ErrorKind::NotFound, self.broker.topic(USERS_TOPIC))? else {
-            return Ok(None);
-        };
-        let mut stored = self.stored.lock();
-        let table = match &mut *stored {
-            Some((id, table)) if *id == topic.id() => table,
-            other => &mut other.insert((topic.id(), Table::open(&topic)?)).1,
-        };
-        table.update()?;
-        Ok(Some(read(table)))
+        Ok(self.stored.partition()?.append(records))
     }
 }
 

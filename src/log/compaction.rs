@@ -20,8 +20,9 @@
 //! Each pass also erases the records before the start of the log from the first segment. If the log
 //! is not compacted by key, that is all that a pass does.
 //!
-//! A pass begins when half of the log is new, when tombstones are old enough, when the deadline of
-//! `lag` has come, or when the user asks for it.
+//! A pass begins when enough of the log is new, when tombstones are old enough, when the deadline
+//! of `lag` has come, or when the user asks for it. Except in the last case, it ends before the
+//! first batch that is younger than the topic's `compaction_lag_min`.
 //!
 //! A pass is done in steps, because the background thread has other work as well.
 
@@ -141,7 +142,7 @@ pub(super) fn compact_now(log: &Log) -> Result<()> {
         let Some(Ok(mut pass)) = unless(ErrorKind::OutOfRange, begun)? else {
             continue;
         };
-
+        pass.lag_min = None;
         let progress = loop {
             match pass.step(log)? {
                 Progress::Unfinished => {}
@@ -256,6 +257,8 @@ pub(super) struct Pass {
     noted_to: u64,
     /// The keys before this offset will be noted.
     end: u64,
+    /// `end` is lowered to the first batch that is younger than this.
+    lag_min: Option<Duration>,
     /// Whether records with the same key replace each other.
     is_by_key: bool,
     /// The records before this offset were deleted when the pass began, and are removed.
@@ -297,7 +300,7 @@ impl Pass {
     }
 
     /// Begins a pass that includes the `required` offset. Without one, a pass begins only if there
-    /// is enough to do. Otherwise this returns when tombstones will be old enough for a purge.
+    /// is enough to do. Otherwise this returns when records or tombstones will be old enough.
     fn begin(log: &Log, required: Option<u64>) -> Result<Result<Self, Option<Duration>>> {
         let truncations = log.bounds.truncation_count();
         // In this order, so that the pass covers all deletions before its time.
@@ -317,7 +320,8 @@ impl Pass {
             unended: Some(HashSet::new()),
             ..Self::default()
         };
-        let Some(tombstone_age) = log.settings.get().compaction.tombstone_age() else {
+        let settings = log.settings.get();
+        let Some(tombstone_age) = settings.compaction.tombstone_age() else {
             // There are no keys to note, and only the first segment can have deleted records.
             let pass = Self {
                 noted_to: deleted_to,
@@ -331,17 +335,23 @@ impl Pass {
         drop(upkeep);
         let (mut clean_bytes, mut dirty_bytes, mut end) = (0, 0, 0);
         let stable_end = stable_end(log);
+        let mut until_old_enough = None;
         for offsets in log.segments.complete_from(0) {
             end = offsets.end.min(stable_end);
             if end < offsets.end {
                 // This segment does not count, or it would make one pass after the other begin.
                 break;
             }
-            let bytes = log.facts(offsets.start)?.bytes;
-            if end > state.compacted_to {
-                dirty_bytes += bytes;
-            } else {
-                clean_bytes += bytes;
+            let facts = log.facts(offsets.start)?;
+            if end <= state.compacted_to {
+                clean_bytes += facts.bytes;
+                continue;
+            }
+            let time = facts.last_append.into();
+            match lag::until_older(log, time, settings.compaction_lag_min) {
+                // This segment does not count either, for the same reason.
+                Some(delay) => until_old_enough = until_old_enough.or(Some(delay)),
+                None => dirty_bytes += facts.bytes,
             }
         }
         let purge_to = match log.shared.cleanup {
@@ -355,16 +365,19 @@ impl Pass {
         let may_purge = purge_to > 0;
         let since = state.tombstone_age(log.time());
         let is_purge = may_purge && since > tombstone_age;
-        // Near the disk limit, half of the log may never become dirty.
+        // Near the disk limit, enough of the log may never become dirty.
         let weight = if log.shared.space.is_nearly_exhausted() {
             8
         } else {
             1
         };
-        let is_dirty = dirty_bytes > 0 && weight * dirty_bytes >= clean_bytes;
+        let percent = u64::from(settings.compaction_dirty_percent);
+        let is_dirty =
+            dirty_bytes > 0 && weight * dirty_bytes * (100 - percent) >= clean_bytes * percent;
         if required.is_none() && !is_purge && !is_dirty {
             let purge_age = tombstone_age.saturating_add(Duration::from_secs(1));
-            return Ok(Err(may_purge.then(|| purge_age.saturating_sub(since))));
+            let until_purge = may_purge.then(|| purge_age.saturating_sub(since));
+            return Ok(Err(until_purge.into_iter().chain(until_old_enough).min()));
         }
         // Records that may be aborted must not replace others.
         log.producer_state.ensure_no_doubt(deleted_to..end)?;
@@ -377,6 +390,7 @@ impl Pass {
         log.history.announce_compaction(end);
         Ok(Ok(Self {
             is_by_key: true,
+            lag_min: settings.compaction_lag_min,
             noted_to: state.compacted_to.max(log.bounds.start()).min(end),
             end,
             purge_to: if is_purge { purge_to } else { 0 },
@@ -476,14 +490,21 @@ impl Pass {
         let mut frames = Frames::new(segment.position_of(self.noted_to)?);
         let mut stop = frames.position.saturating_add(STEP_BYTES);
         while frames.position < segment.end().min(stop) && self.noted_to < self.end {
-            if frames.next(&segment, segment.end())?.is_none() {
+            let Some(frame) = frames.next(&segment, segment.end())? else {
                 return Err(damage(&frames, &segment, self.noted_to));
-            }
+            };
             let batch = frames.batch();
             if batch.next_offset() <= self.noted_to {
                 // Batches that were noted before do not count, or a long one could stall the pass.
                 stop = frames.position.saturating_add(STEP_BYTES);
                 continue;
+            }
+            if self
+                .lag_min
+                .is_some_and(|age| lag::is_younger(log, &frames, frame.time, age))
+            {
+                self.end = self.noted_to;
+                break;
             }
             let records = if self.is_aborted(log, batch) {
                 Records::default()

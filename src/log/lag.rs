@@ -126,6 +126,19 @@ pub(super) fn measure(log: &Log) -> Result<Lag> {
     })
 }
 
+/// How long it takes until a batch that was appended at `time` has this age. `None` if it has it.
+pub(super) fn until_older(log: &Log, time: i64, age: Option<Duration>) -> Option<Duration> {
+    let remaining = time.saturating_add(seconds(age?)) - i64::from(log.time());
+    (remaining > 0).then(|| Duration::from_secs(remaining.unsigned_abs()))
+}
+
+/// Whether the current batch is younger than `age`. This measures as the deadline does, so that a
+/// batch whose deadline has passed is never too young for the pass that the deadline begins.
+pub(super) fn is_younger(log: &Log, frames: &Frames, time: u32, age: Duration) -> bool {
+    let tracker = log.lock_upkeep().lag;
+    until_older(log, tracker.append_time(log, frames, time), Some(age)).is_some()
+}
+
 /// Whether the first segment still holds records before the start of the log.
 pub(super) fn has_deleted_records(log: &Log) -> Result<bool> {
     let _truncations = log.bounds.truncations.read();

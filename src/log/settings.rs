@@ -108,7 +108,7 @@ impl LiveSettings {
     }
 
     /// Checks the bytes that a Kafka client has sent for the log `id`. `now` is the time of day.
-    #[allow(dead_code, reason = "the Kafka server will use it")]
+    #[allow(dead_code, reason = "only the Kafka server uses it")]
     pub(crate) fn seal(
         &self,
         id: &TopicPartition,
@@ -124,7 +124,11 @@ impl LiveSettings {
             timestamps: self.timestamps(),
             now,
         };
-        SealedBatch::from_client(bytes, &rules)
+        let sealed = SealedBatch::from_client(bytes, &rules)?;
+        match self.get().kafka_compression {
+            Some(compression) => sealed.recompress(compression, &rules),
+            None => Ok(sealed),
+        }
     }
 
     /// Checks a batch of this process for the log `id`, and returns a complete copy of it. The

@@ -2,18 +2,20 @@
 
 use crate::protocol::codes::Answer;
 use crate::protocol::wire::describe_configs_response::DescribeConfigsResourceResult as Entry;
-use crate::record::TimestampSource;
+use crate::record::{Compression, TimestampSource};
 use crate::settings::{FlatOptions, Retention, TopicOptions};
 use std::time::Duration;
 
 /// The types of resources.
 pub(crate) const TOPIC: i8 = 2;
 pub(crate) const BROKER: i8 = 4;
+pub(crate) const GROUP: i8 = 32;
 
 /// Where a value comes from.
 pub(crate) const SOURCE_TOPIC: i8 = 1;
 pub(crate) const SOURCE_BROKER: i8 = 4;
-const SOURCE_DEFAULT: i8 = 5;
+pub(crate) const SOURCE_DEFAULT: i8 = 5;
+pub(crate) const SOURCE_GROUP: i8 = 8;
 
 /// The operations of IncrementalAlterConfigs.
 pub(crate) const SET: i8 = 0;
@@ -121,6 +123,48 @@ pub(crate) const SETTINGS: &[Setting] = &[
         copy: |config, from| config.flat.compaction_lag_max = from.flat.compaction_lag_max,
     },
     Setting {
+        name: "min.compaction.lag.ms",
+        kind: Type::Long,
+        get: |config| show_age(config.flat.compaction_lag_min.unwrap_or_default()),
+        set: |config, text| {
+            let millis = text.parse().ok()?;
+            config.flat.compaction_lag_min = (millis > 0).then(|| to_age(millis));
+            Some(())
+        },
+        copy: |config, from| config.flat.compaction_lag_min = from.flat.compaction_lag_min,
+    },
+    Setting {
+        name: "min.cleanable.dirty.ratio",
+        kind: Type::Double,
+        get: |config| (f64::from(config.flat.compaction_dirty_percent) / 100.0).to_string(),
+        set: |config, text| {
+            let ratio: f64 = text.parse().ok().filter(|it| (0.0..=1.0).contains(it))?;
+            config.flat.compaction_dirty_percent = (ratio * 100.0).round() as u8;
+            Some(())
+        },
+        copy: |config, from| {
+            config.flat.compaction_dirty_percent = from.flat.compaction_dirty_percent;
+        },
+    },
+    Setting {
+        name: "compression.type",
+        kind: Type::String,
+        get: |config| match config.flat.kafka_compression {
+            None => "producer".into(),
+            Some(Compression::None) => "uncompressed".into(),
+            Some(codec) => codec.to_string(),
+        },
+        set: |config, text| {
+            config.flat.kafka_compression = match text {
+                "producer" => None,
+                "uncompressed" => Some(Compression::None),
+                codec => Some(codec.parse().ok()?),
+            };
+            Some(())
+        },
+        copy: |config, from| config.flat.kafka_compression = from.flat.kafka_compression,
+    },
+    Setting {
         name: "segment.bytes",
         kind: Type::Int,
         get: |config| config.options().roll_bytes().to_string(),
@@ -210,17 +254,18 @@ enum FixedValue {
     Exactly(&'static str),
     /// The setting is an upper limit, so annals also keeps any higher one.
     AtLeast(&'static str),
-    /// A write reaches a majority of the replicas, which also satisfies any lower count.
+    /// The setting only permits something, which annals never does.
+    NeverUsed,
+    /// A write reaches a majority of the replicas, which also satisfies any lower count. As in
+    /// Kafka 4, a count above that of the replicas stands for all of them.
     Majority,
 }
 
 #[rustfmt::skip]
 const FIXED_SETTINGS: &[FixedSetting] = {
-    use FixedValue::{AtLeast, Exactly, Majority};
+    use FixedValue::{AtLeast, Exactly, Majority, NeverUsed};
     const NO_LIMIT: &str = "9223372036854775807";
-    const COMPRESS: &str = "set compression.type in the producers instead";
     const SYNC: &str = "use acks=all instead, which waits for an fsync";
-    const COMPACT: &str = "set max.compaction.lag.ms to compact sooner";
     const OMIT: &str = "leave this setting out";
     const fn row(
         name: &'static str, kind: Type, value: FixedValue, advice: &'static str,
@@ -228,21 +273,20 @@ const FIXED_SETTINGS: &[FixedSetting] = {
         FixedSetting { name, kind, value, advice }
     }
     &[
-        row("compression.type",                Type::String,  Exactly("producer"), COMPRESS),
         row("file.delete.delay.ms",            Type::Long,    AtLeast("0"),        OMIT),
         row("flush.messages",                  Type::Long,    Exactly(NO_LIMIT),   SYNC),
         row("flush.ms",                        Type::Long,    AtLeast("1000"),     SYNC),
         row("index.interval.bytes",            Type::Int,     AtLeast("4096"),     OMIT),
+        row("local.retention.bytes",           Type::Long,    Exactly("-2"),       OMIT),
+        row("local.retention.ms",              Type::Long,    Exactly("-2"),       OMIT),
         row("message.timestamp.after.max.ms",  Type::Long,    Exactly("3600000"),  OMIT),
         row("message.timestamp.before.max.ms", Type::Long,    Exactly(NO_LIMIT),   OMIT),
-        row("min.cleanable.dirty.ratio",       Type::Double,  AtLeast("0.5"),      COMPACT),
-        row("min.compaction.lag.ms",           Type::Long,    Exactly("0"),        OMIT),
         row("min.insync.replicas",             Type::Int,     Majority,            OMIT),
         row("preallocate",                     Type::Boolean, Exactly("false"),    OMIT),
         row("remote.storage.enable",           Type::Boolean, Exactly("false"),    OMIT),
         row("segment.index.bytes",             Type::Int,     AtLeast("10485760"), OMIT),
         row("segment.jitter.ms",               Type::Long,    AtLeast("0"),        OMIT),
-        row("unclean.leader.election.enable",  Type::Boolean, Exactly("false"),    OMIT),
+        row("unclean.leader.election.enable",  Type::Boolean, NeverUsed,           OMIT),
     ]
 };
 
@@ -251,6 +295,7 @@ impl FixedSetting {
     fn value(&self, replica_count: usize) -> String {
         match self.value {
             FixedValue::Exactly(value) | FixedValue::AtLeast(value) => value.into(),
+            FixedValue::NeverUsed => "false".into(),
             FixedValue::Majority => (replica_count / 2 + 1).to_string(),
         }
     }
@@ -261,8 +306,10 @@ impl FixedSetting {
         let (is_satisfied, others) = match self.value {
             FixedValue::Exactly(_) => (wanted.eq_ignore_ascii_case(&own), ""),
             FixedValue::AtLeast(_) => (numbers.is_some_and(|(it, own)| it >= own), " or more"),
+            FixedValue::NeverUsed => (wanted.to_lowercase().parse::<bool>().is_ok(), " or true"),
             FixedValue::Majority => {
-                let is_reached = numbers.is_some_and(|(it, own)| (1.0..=own).contains(&it));
+                let count = wanted.parse::<usize>().map(|it| it.min(replica_count));
+                let is_reached = count.is_ok_and(|it| (1..=replica_count / 2 + 1).contains(&it));
                 (is_reached, " or less, which is a majority of the replicas")
             }
         };
@@ -335,6 +382,9 @@ impl TopicConfig {
     pub(crate) fn to_options(self) -> Answer<TopicOptions> {
         let options = self.options();
         options.check()?;
+        if let Some(Err(error)) = options.kafka_compression.map(Compression::codec) {
+            refuse!(INVALID_CONFIG, "{error}");
+        }
         Ok(options)
     }
 

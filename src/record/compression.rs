@@ -5,6 +5,7 @@
 
 use crate::error::Reason;
 use crate::{Error, Result};
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::io;
 use std::str::FromStr;
@@ -23,7 +24,8 @@ pub(crate) const RECORDS_LEN_MAX: usize = 64 << 20;
 /// let compression: Compression = "lz4".parse()?;
 /// assert_eq!((compression, compression.to_string()), (Compression::Lz4, "lz4".into()));
 #[doc = example!(end)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Compression {
     /// The records are stored as they are.

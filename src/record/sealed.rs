@@ -197,6 +197,16 @@ impl SealedBatch {
         Ok(Self { framed })
     }
 
+    /// Gives a client's batch the codec of its topic. The limit applies to the result as well.
+    pub(crate) fn recompress(self, compression: Compression, rules: &BatchRules) -> Result<Self> {
+        if self.batch().compression()? == compression {
+            return Ok(self);
+        }
+        let sealed = self.compress(compression)?;
+        check_len(sealed.batch().bytes.len(), rules)?;
+        Ok(sealed)
+    }
+
     pub(crate) fn batch(&self) -> BatchRef<'_> {
         BatchRef::framed(&self.framed)
     }
@@ -259,15 +269,20 @@ fn check_envelope<'a>(bytes: &'a [u8], rules: &BatchRules) -> Result<BatchRef<'a
     if BatchRef::unverified(bytes).is_none() {
         return Err(invalid("the last offset delta of the batch is negative"));
     }
-    if len > rules.bytes_max {
-        let len_max = rules.bytes_max;
+    check_len(len, rules)?;
+    BatchRef::verify(bytes).ok_or_else(|| damaged("the batch has a wrong checksum".to_owned()))
+}
+
+fn check_len(len: usize, rules: &BatchRules) -> Result<()> {
+    let len_max = rules.bytes_max;
+    if len > len_max {
         let error = error!(
             TooLarge,
             "the batch has {len} bytes: batch_bytes_max is {len_max}"
         );
         return Err(error.because(Reason::BatchTooLarge));
     }
-    BatchRef::verify(bytes).ok_or_else(|| damaged("the batch has a wrong checksum".to_owned()))
+    Ok(())
 }
 
 fn check_header(batch: BatchRef<'_>) -> Result<()> {

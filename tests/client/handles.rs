@@ -22,6 +22,9 @@ fn topics_keep_their_options() -> Result<()> {
         .partitions(2)
         .compaction(Compaction::ByKey(2 * DAY))
         .compaction_lag_max(3 * DAY)
+        .compaction_lag_min(DAY)
+        .compaction_dirty_percent(29)
+        .kafka_compression(annals::Compression::None)
         // This is the value that it would have anyway.
         .segment_bytes_max(64 << 20)
         .batch_bytes_max(5000)

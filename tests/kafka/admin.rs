@@ -184,9 +184,13 @@ fn topics_are_created_grown_and_deleted() {
         (create("other", 1, &[("colour", "blue")]), 40),
         (create("other", 1, &[("retention.ms", "soon")]), 40),
         (create("other", 1, &[("max.message.bytes", "1")]), 40),
-        (create("other", 1, &[("min.compaction.lag.ms", "9")]), 40),
-        (create("other", 1, &[("min.insync.replicas", "2")]), 40),
-        (create("other", 1, &[("compression.type", "lz4")]), 40),
+        (
+            create("other", 1, &[("min.cleanable.dirty.ratio", "1.5")]),
+            40,
+        ),
+        (create("other", 1, &[("min.insync.replicas", "0")]), 40),
+        (create("other", 1, &[("compression.type", "brotli")]), 40),
+        (create("orders", 1, &[("min.insync.replicas", "2")]), 36),
         (create("other", 1, &[("flush.ms", "999")]), 40),
         (create("other", 1, &[("flush.ms", "soon")]), 40),
         (create("orders", 1, &[("flush.ms", "5000")]), 36),
@@ -265,6 +269,70 @@ fn settings_are_changed_all_or_not_at_all() {
         "annals.durability=written"
     );
     assert_eq!(client.topic("orders").partitions.len(), 2);
+}
+
+#[test]
+fn the_settings_of_compaction_are_stored() {
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
+    let ratio = (0, "min.cleanable.dirty.ratio", "0.29");
+    client.call(
+        1,
+        alter("orders", &[ratio, (0, "min.compaction.lag.ms", "9000")]),
+    );
+    assert_eq!(
+        own_settings(&mut client, "orders"),
+        "min.cleanable.dirty.ratio=0.29 min.compaction.lag.ms=9000"
+    );
+    let contradiction = alter("orders", &[(0, "max.compaction.lag.ms", "8000")]);
+    assert_eq!(client.call(1, contradiction).responses[0].error_code, 40);
+}
+
+#[cfg(all(feature = "lz4", feature = "zstd"))]
+#[test]
+fn batches_get_the_codec_of_their_topic() {
+    /// The position of the low byte of a batch's attributes.
+    const CODEC: usize = 22;
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
+    let mut batch = large_batch(5000);
+    // Each batch is sent again as it was stored.
+    for (offset, (codec, number)) in (0..).zip([("lz4", 3), ("producer", 3), ("zstd", 4)]) {
+        client.call(1, alter("orders", &[(0, "compression.type", codec)]));
+        assert_eq!(client.produce("orders", 0, batch), (0, offset));
+        batch = client.fetch("orders", 0, offset).records.unwrap().to_vec();
+        assert_eq!(batch[CODEC], number, "{codec}");
+        batch[..8].fill(0);
+    }
+    let records = fixture
+        .broker
+        .topic("orders")
+        .unwrap()
+        .partition(0)
+        .unwrap()
+        .read(2)
+        .next();
+    assert_eq!(
+        records.unwrap().unwrap().first().unwrap().value(),
+        [7; 5000]
+    );
+    let plain = [
+        (0, "compression.type", "uncompressed"),
+        (0, "max.message.bytes", "4000"),
+    ];
+    client.call(1, alter("orders", &plain));
+    assert_eq!(client.produce("orders", 0, batch).0, 10);
+}
+
+#[test]
+fn a_broker_accepts_only_settings_that_it_satisfies() {
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
+    for (value, code) in [("1", 0), ("2", 42)] {
+        let mut request = alter("0", &[(0, "num.partitions", value)]);
+        request.resources[0].resource_type = 4;
+        assert_eq!(client.call(1, request).responses[0].error_code, code);
+    }
 }
 
 #[test]

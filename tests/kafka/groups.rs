@@ -558,6 +558,41 @@ fn heartbeats_keep_a_member_but_do_not_replace_its_join() {
 }
 
 #[test]
+fn a_group_can_have_its_own_times() {
+    let (fixture, clock) = with_manual_clock();
+    let set = |name, value| {
+        let mut request = crate::admin::alter(GROUP, &[(0, name, value)]);
+        request.resources[0].resource_type = 32;
+        fixture.client().call(1, request).responses[0].error_code
+    };
+    assert_eq!(set("consumer.heartbeat.interval.ms", "45000"), 40);
+    assert_eq!(set("colour", "700"), 40);
+    assert_eq!(set("consumer.heartbeat.interval.ms", "700"), 0);
+    assert_eq!(set("consumer.session.timeout.ms", "600000"), 0);
+    assert_eq!(fixture.client().topic_names(), ["orders"]);
+
+    let server = KafkaServer::bind(&fixture.broker, "127.0.0.1:0").unwrap();
+    let mut client = Client::connect(server.address());
+    let described = client
+        .call(4, crate::admin::describe(32, GROUP))
+        .results
+        .remove(0);
+    let values = described.configs.iter().map(|it| it.value.as_deref());
+    assert!(values.eq([Some("700"), Some("600000")]));
+    assert_eq!(
+        client.call(1, first_heartbeat("one")).heartbeat_interval_ms,
+        700
+    );
+    let mut seconds = 0;
+    wait_for("the session timeout", || {
+        clock.advance(Duration::from_secs(20));
+        seconds += 20;
+        fixture.broker.describe_group(GROUP).err()
+    });
+    assert!(seconds >= 600, "removed after {seconds} seconds");
+}
+
+#[test]
 fn a_silent_member_is_removed_even_if_its_server_is_gone() {
     let (fixture, clock) = with_manual_clock();
     let _silent = classic(&fixture).alone(&[0, 1]);

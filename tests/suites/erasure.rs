@@ -83,6 +83,51 @@ fn offsets(log: &Partition) -> Result<Vec<u64>> {
 }
 
 #[test]
+fn a_record_replaces_others_only_after_the_minimum_lag() -> Result<()> {
+    // The first topic is compacted because of its new segments, and the second by its deadline.
+    let topic = compacted().compaction_lag_min(5 * HOUR);
+    for topic in [
+        topic.segment_age_max(HOUR),
+        topic.compaction_lag_max(6 * HOUR),
+    ] {
+        let (customers, broker, log) = Customers::new(topic)?;
+        customers.pass(&broker, 3);
+        log.append([Record::new(&[0; 500]).key("alice")]).wait()?;
+        customers.pass(&broker, 2);
+        log.append([Record::new("a street").key("carol")]).wait()?;
+        customers.pass(&broker, 2);
+        assert_eq!(offsets(&log)?, [0, 1, 2, 3]);
+        customers.pass(&broker, 2);
+        assert_eq!(offsets(&log)?, [1, 2, 3]);
+        log.append([Record::new("a lane").key("bob")]).wait()?;
+        log.compact()?;
+        assert_eq!(offsets(&log)?, [2, 3, 4]);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_compaction_begins_when_enough_of_the_log_is_new() -> Result<()> {
+    for (percent, is_compacted) in [(10, true), (30, false)] {
+        let topic = compacted()
+            .segment_age_max(HOUR)
+            .compaction_dirty_percent(percent);
+        let (customers, broker, log) = Customers::new(topic)?;
+        log.append([Record::new(&[0; 40_000]).key("carol")])
+            .wait()?;
+        log.compact()?;
+        log.append([Record::new(&[0; 10_000]).key("alice")])
+            .wait()?;
+        customers.pass(&broker, 2);
+        // This append completes the segment before it.
+        log.append([Record::new("a lane").key("bob")]).wait()?;
+        customers.pass(&broker, 1);
+        assert_eq!(customers.has_secret(), !is_compacted, "{percent} %");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_deleted_value_is_gone_after_the_lag() -> Result<()> {
     for (topic, hours) in [
         (compacted().compaction_lag_max(5 * HOUR), 5),

@@ -141,6 +141,17 @@ pub struct Settings {
     /// compacted].
     #[arg(long, value_name = "AGE", value_parser = parse_duration)]
     compaction_lag_max: Option<Duration>,
+    /// Time for which a record has to be in the log before it replaces earlier ones [new topic:
+    /// none].
+    #[arg(long, value_name = "AGE", value_parser = parse_duration)]
+    compaction_lag_min: Option<Duration>,
+    /// Percentage of the log that has to be new for a compaction to begin [new topic: 50].
+    #[arg(long, value_name = "PERCENT")]
+    compaction_dirty_percent: Option<u8>,
+    /// Codec in which the batches of Kafka's clients are stored: producer, none, gzip, snappy, lz4
+    /// or zstd [new topic: producer, which keeps them as they are sent].
+    #[arg(long, value_name = "CODEC", value_parser = parse_kafka_compression)]
+    kafka_compression: Option<KafkaCompression>,
     /// Size at which a new file is begun, 4KiB to 1GiB [new topic: 64MiB, or a quarter of the
     /// retention].
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
@@ -178,6 +189,18 @@ impl From<Timestamps> for TimestampSource {
             Timestamps::Append => Self::Append,
         }
     }
+}
+
+/// `None` keeps the codec of each client.
+type KafkaCompression = Option<annals::Compression>;
+
+fn parse_kafka_compression(text: &str) -> Result<KafkaCompression, String> {
+    if text == "producer" {
+        return Ok(None);
+    }
+    text.parse()
+        .map(Some)
+        .map_err(|_| "expected producer, none, gzip, snappy, lz4 or zstd".to_owned())
 }
 
 /// Reads `forever`, an age, a size, or both.
@@ -234,6 +257,11 @@ impl Settings {
             retention_bytes: retention.bytes(),
             tombstone_age: self.compaction.unwrap_or(old.compaction).tombstone_age(),
             compaction_lag_max: self.compaction_lag_max.or(old.compaction_lag_max),
+            compaction_lag_min: self.compaction_lag_min.or(old.compaction_lag_min),
+            compaction_dirty_percent: self
+                .compaction_dirty_percent
+                .unwrap_or(old.compaction_dirty_percent),
+            kafka_compression: self.kafka_compression.unwrap_or(old.kafka_compression),
             timestamps: self.timestamps.map_or(old.timestamps, Into::into),
             durability: self.durability.map_or(old.durability, Into::into),
             read_level: self.read_level.map_or(old.read_level, Into::into),
@@ -581,6 +609,10 @@ struct ShownSettings {
     compaction: Option<Duration>,
     #[serde(rename = "compaction_lag_max_ms", serialize_with = "as_millis")]
     compaction_lag_max: Option<Duration>,
+    #[serde(rename = "compaction_lag_min_ms", serialize_with = "as_millis")]
+    compaction_lag_min: Option<Duration>,
+    compaction_dirty_percent: u8,
+    kafka_compression: String,
     segment_bytes_max: Option<u64>,
     #[serde(rename = "segment_age_max_ms", serialize_with = "as_millis")]
     segment_age_max: Option<Duration>,
@@ -605,6 +637,9 @@ impl From<TopicOptions> for ShownSettings {
             retention_bytes,
             tombstone_age,
             compaction_lag_max,
+            compaction_lag_min,
+            compaction_dirty_percent,
+            kafka_compression,
             timestamps,
             durability,
             read_level,
@@ -614,6 +649,9 @@ impl From<TopicOptions> for ShownSettings {
             retention_bytes,
             compaction: tombstone_age,
             compaction_lag_max,
+            compaction_lag_min,
+            compaction_dirty_percent,
+            kafka_compression: kafka_compression.map_or("producer".into(), |it| it.to_string()),
             segment_bytes_max,
             segment_age_max,
             batch_bytes_max,
@@ -669,6 +707,9 @@ impl fmt::Display for Description<'_> {
             retention_age,
             retention_bytes,
             compaction_lag_max,
+            compaction_lag_min,
+            compaction_dirty_percent,
+            kafka_compression,
             compaction,
             segment_bytes_max,
             segment_age_max,
@@ -696,6 +737,15 @@ impl fmt::Display for Description<'_> {
                 "compaction-lag-max",
                 &cell(compaction_lag_max.map(show_duration)),
             ),
+            (
+                "compaction-lag-min",
+                &cell(compaction_lag_min.map(show_duration)),
+            ),
+            (
+                "compaction-dirty-percent",
+                &compaction_dirty_percent.to_string(),
+            ),
+            ("kafka-compression", kafka_compression),
             (
                 "segment-bytes-max",
                 &cell(segment_bytes_max.map(show_exact_bytes)),
