@@ -3,7 +3,8 @@
 use crate::error::Reason;
 use crate::kafka::access::Operation;
 use crate::kafka::call::{Call, Reply};
-use crate::kafka::codes::{Answer, outcome};
+use crate::kafka::codes::{self, Answer, outcome};
+use crate::kafka::memory::Reservation;
 use crate::kafka::scram::secret_bytes;
 use crate::kafka::transactions::{init_transactional_id, transaction_of};
 
@@ -11,7 +12,9 @@ use crate::kafka::wire::describe_producers_response::{
     PartitionResponse, ProducerState, TopicResponse,
 };
 use crate::kafka::wire::produce_request::PartitionProduceData;
-use crate::kafka::wire::produce_response::{PartitionProduceResponse, TopicProduceResponse};
+use crate::kafka::wire::produce_response::{
+    BatchIndexAndErrorMessage, PartitionProduceResponse, TopicProduceResponse,
+};
 use crate::kafka::wire::{
     DescribeProducersRequest, DescribeProducersResponse, InitProducerIdRequest,
     InitProducerIdResponse, ProduceRequest, ProduceResponse, to_i32, to_i64,
@@ -20,6 +23,7 @@ use crate::log::ProducerDescription;
 use crate::partition::{Condition, Partition};
 use crate::receipt::{Durability, Receipt};
 use crate::record::{BatchRef, Compression, RECORDS_LEN_MAX, SealedBatch, TimestampSource};
+use crate::settings::Compaction;
 use crate::topic::Topic;
 
 use std::future::poll_fn;
@@ -38,6 +42,9 @@ const DECOMPRESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// All partitions of a request together wait this long while the queues of a cluster are full.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The most records that one response names as the cause of a refusal.
+const RECORD_ERRORS_MAX: usize = 10_000;
 
 /// An append that has begun.
 struct Append {
@@ -68,9 +75,10 @@ pub(crate) async fn produce(call: Call, request: ProduceRequest) -> Reply<Produc
     .await;
 
     let mut response = ProduceResponse::default();
-    for (data, appends) in request.topic_data.iter().zip(topics) {
+    let mut record_errors_left = RECORD_ERRORS_MAX;
+    for (topic, appends) in request.topic_data.iter().zip(topics) {
         let mut partition_responses = Vec::new();
-        for (data, append) in data.partition_data.iter().zip(appends) {
+        for (data, append) in topic.partition_data.iter().zip(appends) {
             let finished = finish_append(&call, append).await;
             let (error_code, error_message) = outcome(&finished);
             let refused = |_| {
@@ -82,10 +90,15 @@ pub(crate) async fn produce(call: Call, request: ProduceRequest) -> Reply<Produc
             };
             let mut partition = finished.unwrap_or_else(refused);
             partition.index = data.index;
+            if error_code == codes::INVALID_RECORD && record_errors_left > 0 {
+                let errors = record_errors(&call, &topic.name, data, record_errors_left);
+                partition.record_errors = errors.unwrap_or_default();
+                record_errors_left -= partition.record_errors.len();
+            }
             partition_responses.push(partition);
         }
         response.responses.push(message!(TopicProduceResponse {
-            name: data.name.clone(),
+            name: topic.name.clone(),
             partition_responses
         }));
     }
@@ -119,11 +132,10 @@ fn begin_append(
     topic.ensure_not_internal()?;
     let (partition, _) = call.cluster().open(&topic, data.index, -1)?;
     partition.wait_for_leader(deadline.saturating_duration_since(Instant::now()))?;
-    let batch = seal(
-        call,
-        &partition,
-        data.records.as_deref().unwrap_or_default(),
-    )?;
+    let bytes = data.records.as_deref().unwrap_or_default();
+    let reservation = reserve_decompression(call, bytes)?;
+    let batch = partition.seal(bytes)?;
+    drop(reservation);
     let mut condition = Condition::None;
     if batch.batch().is_transactional() {
         let id = request.transactional_id.as_deref();
@@ -145,8 +157,31 @@ fn begin_append(
     })
 }
 
-/// Checks a client's batch. That decompresses it, so it waits for its turn if it is compressed.
-fn seal(call: &Call, partition: &Partition, bytes: &[u8]) -> Answer<SealedBatch> {
+/// The records that a compacted topic has refused for lack of a key. Clients report another error
+/// for the other records of the batch, so that a program can send those again.
+fn record_errors(
+    call: &Call,
+    topic: &str,
+    data: &PartitionProduceData,
+    count_max: usize,
+) -> Answer<Vec<BatchIndexAndErrorMessage>> {
+    if call.topic(topic, Operation::Write)?.options().compaction == Compaction::Off {
+        return Ok(Vec::new());
+    }
+    let bytes = data.records.as_deref().unwrap_or_default();
+    let _reservation = reserve_decompression(call, bytes)?;
+    let describe = |index: usize| {
+        message!(BatchIndexAndErrorMessage {
+            batch_index: index.try_into().unwrap_or(i32::MAX),
+            batch_index_error_message: Some("a compacted topic needs a key".into()),
+        })
+    };
+    let indexes = SealedBatch::find_keyless(bytes, count_max);
+    Ok(indexes.into_iter().map(describe).collect())
+}
+
+/// Waits for the memory that the check of a client's batch needs if the batch is compressed.
+fn reserve_decompression(call: &Call, bytes: &[u8]) -> Answer<Reservation> {
     let compression = BatchRef::unverified(bytes).and_then(|batch| batch.compression().ok());
     let needed_bytes = if compression.is_some_and(|it| it != Compression::None) {
         RECORDS_LEN_MAX
@@ -154,10 +189,9 @@ fn seal(call: &Call, partition: &Partition, bytes: &[u8]) -> Answer<SealedBatch>
         0
     };
     let memory = &call.service().decompression;
-    let Some(_reservation) = memory.reserve(needed_bytes, DECOMPRESSION_TIMEOUT) else {
-        refuse!(REQUEST_TIMED_OUT, "too many batches are being decompressed");
-    };
-    Ok(partition.seal(bytes)?)
+    let reservation = memory.reserve(needed_bytes, DECOMPRESSION_TIMEOUT);
+    reservation
+        .ok_or_else(|| refusal!(REQUEST_TIMED_OUT, "too many batches are being decompressed"))
 }
 
 async fn finish_append(call: &Call, append: Answer<Append>) -> Answer<PartitionProduceResponse> {

@@ -88,6 +88,14 @@ pub(super) fn summarize_records(batch: BatchRef<'_>, records: &[u8]) -> Option<R
     decoder.is_at_end(batch, records.len()).then_some(summary)
 }
 
+/// The indexes of the records without a key, among the uncompressed `records` of a batch.
+pub(super) fn keyless_records(batch: BatchRef<'_>, records: &[u8]) -> impl Iterator<Item = usize> {
+    let mut decoder = Decoder::new(batch, records, 0);
+    let entries = (0..batch.count()).map_while(move |_| decoder.next());
+    let indexed = entries.enumerate();
+    indexed.filter_map(move |(index, entry)| entry.key.of(records).is_none().then_some(index))
+}
+
 /// Decodes the only record of a batch that begins at `start` in its buffer. `None`: it is long, has
 /// no value, has another offset or timestamp than the batch, or is wrong.
 #[inline(always)]

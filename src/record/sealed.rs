@@ -6,7 +6,7 @@ use super::batch::{
     FRAME_LEN, LEADER_EPOCH, LENGTH, MAGIC, MAX_TIMESTAMP, PRODUCER_EPOCH, PRODUCER_ID,
     TRANSACTIONAL, VERSION, put, seal,
 };
-use super::decode::summarize_records;
+use super::decode::{keyless_records, summarize_records};
 use super::{Batch, Compression, Marker, Record, Timestamp, TimestampSource};
 use crate::error::Reason;
 use crate::{Error, ErrorKind, Result};
@@ -107,6 +107,16 @@ impl SealedBatch {
             seal(bytes);
         }
         Ok(sealed)
+    }
+
+    /// The indexes of the first records without a key, in a client's batch that was refused.
+    pub(crate) fn find_keyless(bytes: &[u8], count_max: usize) -> Vec<usize> {
+        let find = |batch: BatchRef<'_>| {
+            check_header(batch).ok()?;
+            let records = batch.plain_records().ok()?;
+            Some(keyless_records(batch, &records).take(count_max).collect())
+        };
+        BatchRef::verify(bytes).and_then(find).unwrap_or_default()
     }
 
     /// A copy of a batch that was checked against its topic's settings, and finished.
