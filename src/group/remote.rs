@@ -117,6 +117,14 @@ impl Groups {
         }
     }
 
+    /// Removes the remote members whose time is over, without waiting for the timer's thread.
+    pub(crate) fn remove_overdue(&self, name: &str) {
+        let group = self.remote.lock().get(name).cloned();
+        if let Some(group) = group {
+            group.run();
+        }
+    }
+
     /// Submits a command for a remote client. The receipt is done when its effect is durable.
     ///
     /// A cluster applies it only in the leader epoch `epoch`. So it cannot come after a command

@@ -289,8 +289,12 @@ pub(crate) async fn delete_groups(
     let mut response = DeleteGroupsResponse::default();
     for name in distinct(request.groups_names) {
         let group = GroupCall::begin(&call, &name, Some(Operation::Administer)).await;
-        // The broker also protects the groups of stream processes.
-        let deleted = group.and_then(|_| call.broker().delete_group(&name).map_err(to_refusal));
+        let deleted = group.and_then(|group| {
+            // A client may have waited for exactly the session timeout of the last member.
+            group.coordination.groups.remove_overdue(&name);
+            // The broker also protects the groups of stream processes.
+            call.broker().delete_group(&name).map_err(to_refusal)
+        });
         response.results.push(message!(DeletableGroupResult {
             error_code: code(&deleted),
             group_id: name,

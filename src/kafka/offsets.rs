@@ -295,21 +295,7 @@ fn find_offset(
         }
     }
     let groups = &group.coordination.groups;
-    let Some(mut committed) = groups.last_commit(&group.name, &partition, topic.id()) else {
-        return Ok(None);
-    };
-    // An offset that was copied from another cluster can have a higher epoch than the partition.
-    // Java's consumer would then ignore all metadata as outdated, and never fetch.
-    let present = group
-        .coordination
-        .call
-        .cluster()
-        .placement(topic, number)
-        .epoch;
-    committed
-        .leader_epoch
-        .take_if(|epoch| to_i32(*epoch) > present);
-    Ok(Some(committed))
+    Ok(groups.last_commit(&group.name, &partition, topic.id()))
 }
 
 pub(crate) async fn offset_delete(

@@ -505,7 +505,7 @@ fn the_name_of_a_group_has_a_limit() {
 }
 
 #[test]
-fn the_leader_epoch_of_a_commit_is_stored_unless_the_partition_has_not_reached_it() {
+fn the_leader_epoch_of_a_commit_is_stored() {
     let disk = SimDisk::new(0);
     let fixture = open(&disk);
     let three = TopicOptions::new().partitions(3);
@@ -522,7 +522,7 @@ fn the_leader_epoch_of_a_commit_is_stored_unless_the_partition_has_not_reached_i
     let response = open(&disk.after_power_cut()).client().call(7, request);
     let partitions = response.topics[0].partitions.iter();
     let epochs = Vec::from_iter(partitions.map(|it| it.committed_leader_epoch));
-    assert_eq!(epochs, [0, -1, -1]);
+    assert_eq!(epochs, [0, -1, 7]);
 }
 
 #[test]
@@ -555,6 +555,23 @@ fn heartbeats_keep_a_member_but_do_not_replace_its_join() {
     assert!(seconds >= 300, "removed after {seconds} seconds");
     // The member that waited for so long has sent no heartbeats.
     assert_eq!(new.finish_join().members.len(), 1);
+}
+
+#[test]
+fn a_group_can_be_deleted_as_soon_as_its_last_session_is_over() {
+    let clock = Clock::manual(Timestamp::now());
+    let options = Broker::options().clock(clock.clone());
+    let broker = options
+        .maintenance(annals::Maintenance::Manual)
+        .open_in_memory()
+        .unwrap();
+    broker.create_topic("orders", TopicOptions::new()).unwrap();
+    let server = KafkaServer::bind(&broker, "127.0.0.1:0").unwrap();
+    let mut client = Client::connect(server.address());
+    assert_eq!(client.call(1, first_heartbeat("one")).error_code, 0);
+    assert_eq!(delete_group(&mut client), 68);
+    clock.advance(Duration::from_secs(45));
+    assert_ne!(delete_group(&mut client), 68);
 }
 
 #[test]
