@@ -1419,6 +1419,12 @@ impl Broker {
 
     /// The partition with the committed offsets. It is created for the first commit.
     pub(crate) fn offsets_partition(&self, create: bool) -> Result<Option<Partition>> {
+        let topic = self.offsets_topic(create)?;
+        topic.map(|topic| topic.partition(0)).transpose()
+    }
+
+    /// The topic of that partition, which [`Broker::topic`] and [`Broker::topics`] hide.
+    pub(crate) fn offsets_topic(&self, create: bool) -> Result<Option<Topic>> {
         let mut topic =
             self.find_locked(OFFSETS_TOPIC, &mut *self.lock_topics_for(OFFSETS_TOPIC)?)?;
         if topic.is_none() && create {
@@ -1427,9 +1433,14 @@ impl Broker {
                 .segment_bytes_max(OFFSETS_SEGMENT_BYTES_MAX)
                 .compaction(compaction);
             let id = self.inner.shared.random.lock().u128(1..);
-            topic = Some(self.create_here(OFFSETS_TOPIC, id, options, usize::MAX)?);
+            let created = self.create_here(OFFSETS_TOPIC, id, options, usize::MAX);
+            topic = match unless(ErrorKind::AlreadyExists, created)? {
+                // Another thread has been faster.
+                None => Some(self.stored_topic(OFFSETS_TOPIC)?),
+                created => created,
+            };
         }
-        topic.map(|topic| topic.partition(0)).transpose()
+        Ok(topic)
     }
 
     /// What a group has to know of a topic. `None`: there is no such topic, or it cannot be read.

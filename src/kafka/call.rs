@@ -5,6 +5,7 @@
 
 use crate::broker::Broker;
 use crate::coordinator::MemberId;
+use crate::group::OFFSETS_TOPIC;
 use crate::kafka::access::{Access, Operation, Resource};
 use crate::kafka::codes::Answer;
 use crate::kafka::group_settings::GroupSettingsStore;
@@ -187,16 +188,44 @@ impl Service {
         Ok(())
     }
 
+    /// The topic with the committed offsets, which monitoring tools read. A cluster has none.
+    pub(crate) fn offsets_topic(&self, create: bool) -> Result<Option<Topic>> {
+        if self.broker.is_replicated() {
+            return Ok(None);
+        }
+        self.broker.offsets_topic(create)
+    }
+
+    /// Like [`Broker::topic`], and also finds the topic with the offsets.
+    fn topic(&self, name: &str) -> Result<Topic> {
+        if name == OFFSETS_TOPIC
+            && let Some(topic) = self.offsets_topic(false)?
+        {
+            return Ok(topic);
+        }
+        self.broker.topic(name)
+    }
+
+    /// Like [`Broker::topics`], and also lists the topic with the offsets.
+    pub(crate) fn list_topics(&self) -> Result<Vec<String>> {
+        let mut names = self.broker.topics()?;
+        // If it is damaged, it is listed, and has its error like any other topic.
+        if !matches!(self.offsets_topic(false), Ok(None)) {
+            let place = names.partition_point(|name| **name < *OFFSETS_TOPIC);
+            names.insert(place, OFFSETS_TOPIC.to_owned());
+        }
+        Ok(names)
+    }
+
     fn cached_topic(&self, id: u128) -> Option<Topic> {
         let name = self.topic_names.lock().get(&id)?.clone();
-        let topic = self.broker.topic(&name).ok()?;
+        let topic = self.topic(&name).ok()?;
         (topic.id() == id).then_some(topic)
     }
 
     fn refresh_topic_names(&self) -> Result<()> {
-        let names = self.broker.topics()?.into_iter();
-        let by_id =
-            names.filter_map(|name| Some((self.broker.topic(&name).ok()?.id(), name.into())));
+        let names = self.list_topics()?.into_iter();
+        let by_id = names.filter_map(|name| Some((self.topic(&name).ok()?.id(), name.into())));
         let by_id = by_id.collect();
         *self.topic_names.lock() = by_id;
         Ok(())
@@ -316,6 +345,9 @@ impl Call {
     /// The topic with this name, if the client may do `operation` with it.
     pub(crate) fn topic(&self, name: &str, operation: Operation) -> Answer<Topic> {
         self.authorize(operation, Resource::Topic(name))?;
+        if name == OFFSETS_TOPIC && operation != Operation::Read {
+            refuse!(INVALID_TOPIC_EXCEPTION, "the topic {name} can only be read");
+        }
         self.find_topic(name)
     }
 
@@ -326,7 +358,7 @@ impl Call {
     }
 
     fn find_topic(&self, name: &str) -> Answer<Topic> {
-        let topic = self.broker().topic(name);
+        let topic = self.service().topic(name);
         topic.map_err(|error| match error.kind() {
             // No topic has an invalid name. Kafka objects to one only when it is to be created.
             crate::ErrorKind::InvalidInput => refusal!(UNKNOWN_TOPIC_OR_PARTITION, "{error}"),
@@ -336,9 +368,9 @@ impl Call {
 
     /// All topics that the client may know of, by name. One that cannot be opened has its error.
     pub(crate) fn visible_topics(&self) -> Result<Vec<(String, Answer<Topic>)>> {
-        let mut names = self.broker().topics()?;
+        let mut names = self.service().list_topics()?;
         names.retain(|name| self.may_see(Resource::Topic(name)));
-        let open = |name: String| match self.broker().topic(&name) {
+        let open = |name: String| match self.service().topic(&name) {
             // It was deleted meanwhile.
             Err(error) if error.kind() == crate::ErrorKind::NotFound => None,
             topic => Some((name, topic.map_err(Into::into))),

@@ -253,7 +253,7 @@ fn change_profile(call: &Call, request: &Request, profile: &mut Profile) -> Answ
     profile.subscription.topics.clone_from(&named);
     if !regex.is_empty() {
         let compiled = compile(&regex)?;
-        let mut names = call.broker().topics().map_err(to_refusal)?;
+        let mut names = call.service().list_topics().map_err(to_refusal)?;
         names.retain(|it| compiled.is_match(it) && call.may_see(Resource::Topic(it)));
         let matching = names.into_iter().map(Arc::from);
         profile.subscription.topics.extend(matching);

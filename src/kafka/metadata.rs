@@ -1,5 +1,6 @@
 //! The brokers, the topics, and the leaders of their partitions.
 
+use crate::group::OFFSETS_TOPIC;
 use crate::kafka::access::{Operation, Resource};
 use crate::kafka::call::Call;
 use crate::kafka::codes::{self, Answer, code, outcome};
@@ -116,13 +117,18 @@ fn find_or_create(call: &Call, request: &MetadataRequest, name: &str) -> Answer<
     }
 }
 
+/// Clients leave such topics out of their lists and patterns.
+fn is_internal(topic: &Topic) -> bool {
+    topic.is_internal() || topic.name() == OFFSETS_TOPIC
+}
+
 fn describe_topic(cluster: &ClusterView, topic: &Topic) -> MetadataResponseTopic {
     let partitions = 0..topic.partition_count();
     let partitions = partitions.map(|number| describe_partition(cluster, topic, number));
     message!(MetadataResponseTopic {
         name: Some(topic.name().into()),
         topic_id: to_uuid(topic.id()),
-        is_internal: topic.is_internal(),
+        is_internal: is_internal(topic),
         partitions: partitions.collect(),
     })
 }
@@ -277,7 +283,7 @@ pub(crate) async fn describe_topic_partitions(
         let end = count.min(first + room);
         if room > 0 {
             described.topic_id = to_uuid(topic.id());
-            described.is_internal = topic.is_internal();
+            described.is_internal = is_internal(&topic);
             described.topic_authorized_operations = topic_operations(&call, &topic);
             let partitions = (first..end).map(|it| describe_partition(cluster, &topic, it));
             described.partitions = partitions.map(to_paged_partition).collect();
@@ -318,11 +324,18 @@ pub(crate) async fn find_coordinator(
     call: Call,
     request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
-    /// The key types of groups and of transactions.
-    const KEY_TYPES: [i8; 2] = [0, 1];
+    /// The key types.
+    const GROUP: i8 = 0;
+    const TRANSACTION: i8 = 1;
+    // As in Kafka, this request makes sure that the topic exists. If that fails, so will a commit.
+    if request.key_type == GROUP
+        && let Err(error) = call.service().offsets_topic(true)
+    {
+        tracing::warn!(%error, "the topic for the offsets of groups is not available");
+    }
     let cluster = call.cluster();
     let found = match cluster.coordinator() {
-        _ if !KEY_TYPES.contains(&request.key_type) => Err(refusal!(
+        _ if ![GROUP, TRANSACTION].contains(&request.key_type) => Err(refusal!(
             INVALID_REQUEST,
             "key type {} is not supported",
             request.key_type

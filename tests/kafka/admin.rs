@@ -325,6 +325,39 @@ fn batches_get_the_codec_of_their_topic() {
 }
 
 #[test]
+fn a_compacted_topic_names_the_records_without_a_key() {
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
+    client.call(7, create("prices", 1, &[("cleanup.policy", "compact")]));
+    let response = client.call(9, produce("prices", 0, batch()));
+    let refused = &response.responses[0].partition_responses[0];
+    let indexes = Vec::from_iter(refused.record_errors.iter().map(|it| it.batch_index));
+    assert_eq!((refused.error_code, indexes), (87, vec![0, 1, 2]));
+}
+
+#[test]
+fn the_topic_of_offsets_can_be_read_but_not_changed() {
+    const OFFSETS: &str = "__consumer_offsets";
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
+    client.call(3, message!(FindCoordinatorRequest { key: "any".into() }));
+    assert_eq!(client.topic_names(), [OFFSETS, "orders"]);
+    assert!(client.topic(OFFSETS).is_internal);
+    // A group can also commit its position in that topic.
+    for (topic, offset) in [("orders", 0), (OFFSETS, 1)] {
+        let response = client.call(8, crate::groups::commit_request(topic, 0, offset));
+        assert_eq!(response.topics[0].partitions[0].error_code, 0);
+    }
+    assert_eq!(base_offsets(&client.fetch(OFFSETS, 0, 0))[0], 0);
+    assert_eq!(client.produce(OFFSETS, 0, batch()).0, 17);
+    assert_eq!(client.call(5, delete(OFFSETS)).responses[0].error_code, 17);
+    let deleted = client.call(2, delete_records(OFFSETS, 1));
+    assert_eq!(deleted.topics[0].partitions[0].error_code, 17);
+    let retention = alter(OFFSETS, &[(0, "cleanup.policy", "delete")]);
+    assert_eq!(client.call(1, retention).responses[0].error_code, 17);
+}
+
+#[test]
 fn a_broker_accepts_only_settings_that_it_satisfies() {
     let fixture = Fixture::new();
     let mut client = fixture.client();
