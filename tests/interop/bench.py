@@ -3,9 +3,11 @@
 
 Measures annals and a real Kafka with the same clients, in turns, and prints a table of medians.
 Only one server runs at a time. Kafka does not sync before it acknowledges, so the column "written"
-is the fair one. With --short there is little data, and the figures mean nothing."""
+is the fair one. Each of the ROUNDS=2 takes about two minutes. With --short there is little data,
+and the figures mean nothing."""
 import collections
 import contextlib
+import os
 import pathlib
 import re
 import resource
@@ -23,9 +25,9 @@ from support import create_topic, eventually, free_port, running
 
 annals, kafka, work = map(pathlib.Path, sys.argv[1:4])
 is_short = sys.argv[4:] == ["--short"]
-ROUNDS, DIVISOR = (1, 1000) if is_short else (5, 1)
+ROUNDS, DIVISOR = (1, 1000) if is_short else (int(os.environ.get("ROUNDS", 2)), 1)
 # The size of a record, and how many are sent.
-LOADS = {100: 10_000_000 // DIVISOR, 1024: 2_000_000 // DIVISOR}
+LOADS = {100: 4_000_000 // DIVISOR, 1024: 600_000 // DIVISOR}
 CONNECTIONS = 2000
 scripts = pathlib.Path(__file__).parent / "real-kafka"
 port = free_port(3)
@@ -87,7 +89,7 @@ def consume(topic, count):
 def p99_millis(topic):
     """Of one producer that waits for each record. Java's tool only measures whole milliseconds."""
     producer = Producer({"bootstrap.servers": servers, "linger.ms": 0, "acks": "all"})
-    times, count = [], max(200, 20_000 // DIVISOR)
+    times, count = [], max(200, 10_000 // DIVISOR)
     for _ in range(count):
         start = time.perf_counter()
         producer.produce(topic, bytes(100), partition=0)
@@ -108,14 +110,14 @@ def measure(run, settings):
         eventually("the server answers", answers, pause=0.001)
         yield "first answer after the start, ms", 1000 * (time.perf_counter() - start)
         pid = (kafka / "pid").read_text().strip() if run is run_kafka else process.pid
-        time.sleep(1 if is_short else 5)
+        time.sleep(1 if is_short else 3)
         yield "memory when idle, MiB", memory_mib(pid)
         for topic in "warm", "latency", *map(str, LOADS):
             create_topic(servers, topic, 4, settings)
-        if not is_short:
+        if run is run_kafka and not is_short:
             # Java needs this to compile its hot code.
-            produce("warm", 100, LOADS[100])
-            consume("warm", LOADS[100])
+            produce("warm", 100, LOADS[100] // 2)
+            consume("warm", LOADS[100] // 2)
         for size, count in LOADS.items():
             yield f"produce {size} B, records/s", produce(size, size, count)
             yield f"consume {size} B, records/s", consume(size, count)
