@@ -8,6 +8,7 @@ use crate::coordinator::MemberId;
 use crate::group::OFFSETS_TOPIC;
 use crate::kafka::access::{Access, Operation, Resource};
 use crate::kafka::codes::Answer;
+use crate::kafka::first_batches::FirstBatches;
 use crate::kafka::group_settings::GroupSettingsStore;
 use crate::kafka::leaders::ClusterView;
 use crate::kafka::memory::{Memory, Reservation};
@@ -59,6 +60,7 @@ pub(crate) struct Session {
     /// The address at which this client can reach this server.
     pub(crate) endpoint: Endpoint,
     pub(crate) login: Mutex<Login>,
+    pub(crate) first_batches: FirstBatches,
 }
 
 /// How far a client has logged in.
@@ -244,6 +246,7 @@ impl Session {
             client_address: client,
             endpoint: service.endpoint(local),
             login: Mutex::new(login),
+            first_batches: FirstBatches::default(),
         })
     }
 

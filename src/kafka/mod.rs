@@ -23,6 +23,7 @@
 //     coordination  the way of such a function to the coordinator of the groups
 //     call          what such a function can use: the broker, the client, permissions, a timeout
 //     leaders  options  users  group_settings  stored  access  tls  memory  partition_lists  socket
+//     first_batches
 
 mod access;
 mod apis;
@@ -32,6 +33,7 @@ mod configs;
 mod connection;
 mod coordination;
 mod fetch;
+mod first_batches;
 mod group_settings;
 mod groups;
 mod heartbeats;

@@ -27,6 +27,7 @@ use crate::settings::Compaction;
 use crate::topic::Topic;
 
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -50,7 +51,7 @@ const RECORD_ERRORS_MAX: usize = 10_000;
 struct Append {
     topic: Topic,
     partition: Partition,
-    receipt: Receipt,
+    receipt: Arc<Receipt>,
     /// The time that the batch was stamped with, or -1.
     log_append_time_ms: i64,
     condition: Condition,
@@ -58,11 +59,19 @@ struct Append {
 
 pub(crate) async fn produce(call: Call, request: ProduceRequest) -> Reply<ProduceResponse> {
     let deadline = Instant::now() + ROOM_TIMEOUT;
+    let first_batches = &call.session.first_batches;
     let mut topics = Vec::new();
-    for data in &request.topic_data {
-        let topic = call.topic(&data.name, Operation::Write);
-        let begin = |data| begin_append(&call, &request, topic.clone()?, data, deadline);
-        topics.push(Vec::from_iter(data.partition_data.iter().map(begin)));
+    for sent in &request.topic_data {
+        let topic = call.topic(&sent.name, Operation::Write);
+        let mut appends = Vec::new();
+        for data in &sent.partition_data {
+            let begin = |topic| begin_append(&call, &request, topic, data, deadline);
+            let append = topic.clone().and_then(begin);
+            let receipt = append.as_ref().ok().map(|it| &it.receipt);
+            first_batches.note(&sent.name, data, receipt);
+            appends.push(append);
+        }
+        topics.push(appends);
     }
     // Polling a receipt asks for its sync. All are polled before one is awaited, so that they can
     // share a sync.
@@ -81,6 +90,7 @@ pub(crate) async fn produce(call: Call, request: ProduceRequest) -> Reply<Produc
         for (data, append) in topic.partition_data.iter().zip(appends) {
             let finished = finish_append(&call, append).await;
             let (error_code, error_message) = outcome(&finished);
+            first_batches.note_response(&topic.name, data, error_code);
             let refused = |_| {
                 message!(PartitionProduceResponse {
                     base_offset: -1,
@@ -131,6 +141,8 @@ fn begin_append(
     };
     topic.ensure_not_internal()?;
     let (partition, _) = call.cluster().open(&topic, data.index, -1)?;
+    let first_batches = &call.session.first_batches;
+    first_batches.ensure_in_order(&partition, data, deadline)?;
     partition.wait_for_leader(deadline.saturating_duration_since(Instant::now()))?;
     let bytes = data.records.as_deref().unwrap_or_default();
     let reservation = reserve_decompression(call, bytes)?;
@@ -149,7 +161,7 @@ fn begin_append(
         TimestampSource::Producer => -1,
     };
     Ok(Append {
-        receipt: partition.append_sealed(batch, durability, condition),
+        receipt: Arc::new(partition.append_sealed(batch, durability, condition)),
         condition,
         topic,
         partition,

@@ -142,6 +142,27 @@ fn an_idempotent_producer_stores_each_batch_once() {
 }
 
 #[test]
+fn no_batch_overtakes_the_first_one_of_its_producer() {
+    let fixture = Fixture::new();
+    let (mut client, mut other) = (fixture.client(), fixture.client());
+    let mut send = |id, sequence| client.produce("late", 0, numbered_batch(id, 0, sequence));
+    assert_eq!([send(7, 0), send(8, 0)], [(3, -1); 2]);
+    let options = TopicOptions::new();
+    fixture.broker.create_topic("late", options).unwrap();
+
+    // The client has sent these before it heard of the failure.
+    assert_eq!([send(7, 3), send(7, 6)], [(19, -1); 2]);
+    let repeated = [send(7, 0), send(7, 3), send(7, 6)];
+    assert_eq!(repeated, [(0, 0), (0, 3), (0, 6)]);
+
+    // The first batch can also be repeated through another connection.
+    assert_eq!(other.produce("late", 0, numbered_batch(8, 0, 0)), (0, 9));
+    assert_eq!(send(8, 3), (0, 12));
+    // The partition may have forgotten a producer, which then goes on with any sequence.
+    assert_eq!(send(9, 30), (0, 15));
+}
+
+#[test]
 fn a_topic_can_stamp_the_time_of_the_append() {
     let fixture = Fixture::new();
     let options = TopicOptions::new().timestamps(TimestampSource::Append);
