@@ -256,6 +256,9 @@ async fn add_offsets(
     if is_member {
         let instance = request.group_instance_id.as_deref();
         group.read(|members| ensure_instance(members, member, instance))?;
+    } else if !member.is_empty() && !group.read(|members| members.is_empty()) {
+        // A consumer that has lost its partitions may keep its id, and reset only its generation.
+        refuse!(ILLEGAL_GENERATION, "the member has no generation");
     }
     // A power cut must not leave an offset without the records before it.
     for (log, before) in records {

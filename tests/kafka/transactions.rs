@@ -246,6 +246,19 @@ fn offsets_count_from_the_commit_on() {
 }
 
 #[test]
+fn a_member_that_has_lost_its_generation_adds_no_offsets() {
+    let fixture = Fixture::new();
+    let mut producer = Producer::new(fixture.client(), 60_000);
+    assert_eq!(producer.add_group(), 0);
+    // A consumer that assigns its own partitions may have an id.
+    assert_eq!(producer.add_offset(1, ("former", -1)), 0);
+    let _successor = Classic::new(fixture.server.address()).alone(&[0, 1]);
+    assert_eq!(producer.add_offset(5, ("former", -1)), 22);
+    assert_eq!(producer.end(true), 0);
+    assert_eq!(fetch_offset(&mut fixture.client(), true), (0, 1));
+}
+
+#[test]
 fn a_client_commits_after_a_power_cut() {
     let start = |disk: &SimDisk| {
         let broker = Broker::options().open_in(disk.root()).unwrap();
