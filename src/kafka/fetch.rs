@@ -138,7 +138,7 @@ impl Read {
         isolation: Isolation,
     ) -> Answer<PartitionData> {
         let known_epoch = wanted.current_leader_epoch;
-        let (partition, _) = call.cluster().open(topic, wanted.partition, known_epoch)?;
+        let (partition, epoch) = call.cluster().open(topic, wanted.partition, known_epoch)?;
         let Ok(from) = u64::try_from(wanted.fetch_offset) else {
             refuse!(OFFSET_OUT_OF_RANGE, "the offset is negative");
         };
@@ -165,6 +165,10 @@ impl Read {
         self.is_urgent |= self.bytes > 0 && next_offset(&batches).unwrap_or(from) < end;
         let awaited = (partition, end.max(from), limits.level, isolation);
         self.ends.partitions.push(awaited);
+        // A directory that was detached has batches with the epochs of its former cluster. After a
+        // commit with such an epoch, Java's consumer would ignore all metadata as outdated.
+        let mut batches = Arc::unwrap_or_clone(batches);
+        record::limit_leader_epochs(&mut batches, epoch.unsigned_abs());
         let describe = |aborted: record::AbortedTransaction| {
             message!(AbortedTransaction {
                 producer_id: aborted.producer_id,
@@ -177,7 +181,7 @@ impl Read {
             last_stable_offset: to_i64(stable_end),
             aborted_transactions: Some(aborted.into_iter().map(describe).collect()),
             log_start_offset: to_i64(log_start),
-            records: Some(Arc::unwrap_or_clone(batches).into()),
+            records: Some(batches.into()),
         }))
     }
 }

@@ -424,6 +424,17 @@ pub(crate) fn place(framed: &mut [u8], offset: u64, leader_epoch: u32) {
     put(framed, FRAME_LEN + LEADER_EPOCH, leader_epoch.to_be_bytes());
 }
 
+/// Lowers the leader epochs of consecutive batches, which have no frames, to at most `epoch_max`.
+#[cfg(feature = "kafka")]
+pub(crate) fn limit_leader_epochs(mut batches: &mut [u8], epoch_max: u32) {
+    while batches.len() >= BATCH_HEADER_LEN {
+        let epoch = u32::from_be_bytes(field(batches, LEADER_EPOCH));
+        put(batches, LEADER_EPOCH, epoch.min(epoch_max).to_be_bytes());
+        let len = BatchRef::len(batches).clamp(BATCH_HEADER_LEN, batches.len());
+        batches = &mut std::mem::take(&mut batches)[len..];
+    }
+}
+
 #[cold]
 fn grow(buffer: &mut Vec<u8>, len: usize) -> &mut [u8] {
     buffer.resize(len.next_power_of_two(), 0);

@@ -18,6 +18,8 @@ mod transaction;
 
 pub use crate::clock::Timestamp;
 pub use batch::Batch;
+#[cfg(feature = "kafka")]
+pub(crate) use batch::limit_leader_epochs;
 #[cfg(feature = "cluster")]
 pub(crate) use batch::place;
 

@@ -483,3 +483,29 @@ fn the_next_coordinator_aborts_the_transaction_of_a_closed_broker() {
     });
     assert_eq!(settled_count(survivor, 0), Some(0));
 }
+
+#[test]
+fn a_detached_broker_hides_the_leader_epochs_of_its_cluster() -> Result<()> {
+    let (network, disk) = (MemoryNetwork::new(), SimDisk::new(0));
+    let cluster = Cluster::new(1, "one", network.transport("one"));
+    let broker = Broker::options().cluster(cluster).open_in(disk.root())?;
+    let orders = broker.create_topic("orders", annals::TopicOptions::new())?;
+    for _ in 0..2 {
+        let record = annals::Record::new("42");
+        orders.partition(0)?.append([record]).wait()?;
+    }
+    broker.close()?;
+    Cluster::detach_in(disk.root(), &[])?;
+
+    let broker = Broker::options().open_in(disk.root())?;
+    let server = KafkaServer::bind(&broker, "127.0.0.1:0")?;
+    let mut client = Client::connect(server.address());
+    assert_eq!(client.topic("orders").partitions[0].leader_epoch, 0);
+    let fetched = client.fetch("orders", 0, 0);
+    assert_eq!(base_offsets(&fetched), [0, 1]);
+    let batches = fetched.records.unwrap();
+    for batch in batches.chunks(batches.len() / 2) {
+        assert_eq!(batch[12..16], [0; 4]);
+    }
+    Ok(())
+}
