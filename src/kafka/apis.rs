@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -126,7 +127,10 @@ const APIS: &[Api] = apis! {
 };
 
 /// It sets no tagged fields, because librdkafka before 2.2 miscounts those that it does not know.
-async fn api_versions(_: Call, _: ApiVersionsRequest) -> ApiVersionsResponse {
+async fn api_versions(call: Call, request: ApiVersionsRequest) -> ApiVersionsResponse {
+    if &*request.client_software_name == "apache-kafka-java" {
+        call.session.is_java.store(true, Ordering::Relaxed);
+    }
     list_versions(|_| true)
 }
 

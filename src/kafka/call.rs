@@ -61,6 +61,8 @@ pub(crate) struct Session {
     pub(crate) endpoint: Endpoint,
     pub(crate) login: Mutex<Login>,
     pub(crate) first_batches: FirstBatches,
+    /// Whether the client has said in ApiVersions that it is Apache Kafka's library for Java.
+    pub(crate) is_java: AtomicBool,
 }
 
 /// How far a client has logged in.
@@ -247,6 +249,7 @@ impl Session {
             endpoint: service.endpoint(local),
             login: Mutex::new(login),
             first_batches: FirstBatches::default(),
+            is_java: AtomicBool::new(false),
         })
     }
 

@@ -26,6 +26,7 @@ use crate::kafka::wire::{
 use crate::record::{Revision, TopicPartition};
 use crate::topic::Topic;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 
 pub(crate) async fn offset_commit(
     call: Call,
@@ -295,7 +296,20 @@ fn find_offset(
         }
     }
     let groups = &group.coordination.groups;
-    Ok(groups.last_commit(&group.name, &partition, topic.id()))
+    let mut found = groups.last_commit(&group.name, &partition, topic.id());
+    // An offset from another cluster, or from before a directory was detached, can have a higher
+    // epoch than its partition. Java's consumer would ignore all metadata as outdated, and never
+    // fetch. Other clients expect a commit to come back as it was.
+    let call = group.coordination.call;
+    if call.session.is_java.load(Ordering::Relaxed)
+        && let Some(committed) = &mut found
+    {
+        let present = call.cluster().placement(topic, number).epoch;
+        committed
+            .leader_epoch
+            .take_if(|epoch| to_i32(*epoch) > present);
+    }
+    Ok(found)
 }
 
 pub(crate) async fn offset_delete(

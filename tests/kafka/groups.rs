@@ -526,6 +526,31 @@ fn the_leader_epoch_of_a_commit_is_stored() {
 }
 
 #[test]
+fn java_gets_no_leader_epoch_that_the_partition_has_not_reached() {
+    let fixture = Fixture::new();
+    for (partition, epoch) in [(0, 0), (1, 7)] {
+        let mut request = commit_request("orders", partition, 0);
+        request.topics[0].partitions[0].committed_leader_epoch = epoch;
+        fixture.client().call(9, request);
+    }
+    for (software, expected) in [("apache-kafka-java", [0, -1]), ("librdkafka", [0, 7])] {
+        let mut client = fixture.client();
+        let greeting = message!(ApiVersionsRequest {
+            client_software_name: software.into()
+        });
+        assert_eq!(client.call(3, greeting).error_code, 0);
+        let request = message!(OffsetFetchRequest {
+            group_id: GROUP.into(),
+            topics: None
+        });
+        let response = client.call(7, request);
+        let partitions = response.topics[0].partitions.iter();
+        let epochs = Vec::from_iter(partitions.map(|it| it.committed_leader_epoch));
+        assert_eq!(epochs, expected, "{software}");
+    }
+}
+
+#[test]
 fn a_static_member_returns_without_a_round() {
     let fixture = Fixture::new();
     let instance = || Classic {
