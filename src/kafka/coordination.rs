@@ -101,7 +101,8 @@ pub(crate) struct GroupCall<'a> {
 
 impl<'a> GroupCall<'a> {
     /// Fails unless the client may do `operation` with the group, and this broker coordinates.
-    /// Without an operation, the client only has to be allowed to see the group.
+    /// Without an operation, the client only has to be allowed to see the group. That is all that
+    /// it can do with the group of a stream process.
     pub(crate) async fn begin(
         call: &'a Call,
         name: &str,
@@ -112,8 +113,17 @@ impl<'a> GroupCall<'a> {
             None => call.authorize_seeing(Resource::Group(name))?,
         }
         ensure_group_name(name)?;
+        let coordination = Coordination::begin(call).await?;
+        // A process goes on at its checkpoints, whatever its group has committed. And it cannot
+        // start while its group has other members.
+        if operation.is_some() && call.broker().is_process(name).map_err(to_refusal)? {
+            refuse!(
+                POLICY_VIOLATION,
+                "the group {name} belongs to a stream process"
+            );
+        }
         Ok(Self {
-            coordination: Coordination::begin(call).await?,
+            coordination,
             name: name.into(),
         })
     }

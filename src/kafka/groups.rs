@@ -292,7 +292,6 @@ pub(crate) async fn delete_groups(
         let deleted = group.and_then(|group| {
             // A client may have waited for exactly the session timeout of the last member.
             group.coordination.groups.remove_overdue(&name);
-            // The broker also protects the groups of stream processes.
             call.broker().delete_group(&name).map_err(to_refusal)
         });
         response.results.push(message!(DeletableGroupResult {

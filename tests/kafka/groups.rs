@@ -834,6 +834,28 @@ fn offsets_survive_a_power_cut_and_can_be_deleted() {
 }
 
 #[test]
+fn a_client_can_only_look_at_the_group_of_a_process() {
+    fn ignore(_: &mut u64, _: &annals::RecordRef<'_>, _: &mut annals::streams::Output<'_>) {}
+    let fixture = Fixture::new();
+    let process = fixture.broker.process(GROUP).from(["orders"]).build(ignore);
+    process.unwrap().close().unwrap();
+    let mut client = fixture.client();
+    let before = committed(&mut client).unwrap();
+    let codes = [
+        commit(&mut client, ("", -1), 0, 5),
+        client.call(9, join_request("range", &[])).error_code,
+        client.call(1, first_heartbeat("one")).error_code,
+        client.call(0, delete_offset("orders", 0)).error_code,
+        delete_group(&mut client),
+    ];
+    assert_eq!(codes, [44; 5]);
+    assert_eq!(committed(&mut client), Ok(before));
+
+    fixture.broker.delete_process(GROUP).unwrap();
+    assert_eq!(commit(&mut client, ("", -1), 0, 5), 0);
+}
+
+#[test]
 fn a_client_can_use_only_the_groups_that_the_program_allows() {
     let options = KafkaOptions::new().authorize(|access| match access.resource {
         Resource::Group(name) => name == GROUP && access.operation == Operation::Read,
