@@ -25,6 +25,7 @@ use crate::kafka::wire::{
 };
 use crate::record::TopicPartition;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// The state of a group, in the words that Kafka has for classic groups.
 fn classic_state(members: &Members) -> &'static str {
@@ -116,12 +117,22 @@ fn client_host(member: &Member) -> StrBytes {
     remote.map_or_else(StrBytes::default, |it| format!("/{}", it.address).into())
 }
 
+/// The names that the client may know of.
+fn visible_names(call: &Call, topics: &BTreeSet<Arc<str>>) -> Vec<StrBytes> {
+    let visible = topics.iter().filter(|it| call.may_see(Resource::Topic(it)));
+    visible.map(|it| (**it).into()).collect()
+}
+
+/// The partitions of each member, without the topics that the client may not know of.
 fn by_member<'a>(
+    call: &Call,
     holders: impl Iterator<Item = (&'a TopicPartition, &'a MemberId)>,
 ) -> BTreeMap<&'a MemberId, Vec<TopicPartition>> {
     let mut held = BTreeMap::<_, Vec<_>>::new();
     for (partition, id) in holders {
-        held.entry(id).or_default().push(partition.clone());
+        if call.may_see(Resource::Topic(&partition.topic)) {
+            held.entry(id).or_default().push(partition.clone());
+        }
     }
     held
 }
@@ -134,7 +145,7 @@ pub(crate) async fn describe_groups(
     let mut response = DescribeGroupsResponse::default();
     for name in distinct(request.groups) {
         let found = find_group(&call, &name).await;
-        let found = found.and_then(|members| describe_as_classic(&members));
+        let found = found.and_then(|members| describe_as_classic(&call, &members));
         let (error_code, error_message) = outcome(&found);
         let mut group = found.unwrap_or_default();
         if error_code == codes::GROUP_ID_NOT_FOUND {
@@ -156,13 +167,13 @@ pub(crate) async fn describe_groups(
     response
 }
 
-fn describe_as_classic(members: &Members) -> Answer<DescribedGroup> {
+fn describe_as_classic(call: &Call, members: &Members) -> Answer<DescribedGroup> {
     let mut group = message!(DescribedGroup {
         group_state: classic_state(members).into(),
         protocol_type: protocol_type(members),
         protocol_data: members.assignor().map_or("", |it| &**it).into(),
     });
-    let mut held = by_member(members.holders());
+    let mut held = by_member(call, members.holders());
     let round = members.round();
     let shares = round.and_then(|it| it.shares.as_ref());
     for (id, member) in members.in_order() {
@@ -174,12 +185,7 @@ fn describe_as_classic(members: &Members) -> Answer<DescribedGroup> {
                 .to_vec()
                 .into(),
             None => wire::encode_embedded(&message!(ConsumerProtocolSubscription {
-                topics: profile
-                    .subscription
-                    .topics
-                    .iter()
-                    .map(|it| (**it).into())
-                    .collect(),
+                topics: visible_names(call, &profile.subscription.topics),
             }))?,
         };
         let member_assignment = if members.has_leader() && member.is_classic() {
@@ -209,7 +215,7 @@ pub(crate) async fn consumer_group_describe(
     let mut response = ConsumerGroupDescribeResponse::default();
     for name in distinct(request.group_ids) {
         let found = find_group(&call, &name).await;
-        let found = found.and_then(|members| describe_as_consumer(&members));
+        let found = found.and_then(|members| describe_as_consumer(&call, &members));
         let (error_code, error_message) = outcome(&found);
         let mut group = found.unwrap_or_default();
         group.error_code = error_code;
@@ -223,7 +229,7 @@ pub(crate) async fn consumer_group_describe(
     response
 }
 
-fn describe_as_consumer(members: &Members) -> Answer<consumer::DescribedGroup> {
+fn describe_as_consumer(call: &Call, members: &Members) -> Answer<consumer::DescribedGroup> {
     // The client then sends DescribeGroups.
     if members.is_all_classic() {
         refuse!(GROUP_ID_NOT_FOUND, "the group is a classic group");
@@ -240,7 +246,8 @@ fn describe_as_consumer(members: &Members) -> Answer<consumer::DescribedGroup> {
     });
     let [mut owned, mut targets] = [0, 1].map(|index| {
         let places = members.places();
-        by_member(places.filter_map(|(partition, holders)| Some((partition, holders[index]?))))
+        let held = places.filter_map(|(partition, holders)| Some((partition, holders[index]?)));
+        by_member(call, held)
     });
     for (id, member) in members.in_order() {
         let profile = &member.profile;
@@ -257,7 +264,7 @@ fn describe_as_consumer(members: &Members) -> Answer<consumer::DescribedGroup> {
             member_epoch,
             client_id: (*profile.client_id).into(),
             client_host: client_host(member),
-            subscribed_topic_names: named.iter().map(|it| (**it).into()).collect(),
+            subscribed_topic_names: visible_names(call, named),
             subscribed_topic_regex: pattern.map(|it| (*it.regex).into()),
             assignment: to_assignment(members, &owned.remove(id).unwrap_or_default()),
             target_assignment: to_assignment(members, &targets.remove(id).unwrap_or_default()),

@@ -856,6 +856,41 @@ fn a_client_can_only_look_at_the_group_of_a_process() {
 }
 
 #[test]
+fn the_description_of_a_group_names_only_visible_topics() {
+    let options = KafkaOptions::new().authorize(|it| it.resource != Resource::Topic("secret"));
+    let fixture = Fixture::with(options);
+    let broker = &fixture.broker;
+    broker.create_topic("secret", TopicOptions::new()).unwrap();
+    let options = broker.consumer().group(GROUP);
+    let mut consumer = options.subscribe(["orders", "secret"]).build().unwrap();
+    wait_for("all partitions", || {
+        (polled(&mut consumer).len() == 3).then_some(())
+    });
+
+    let mut client = fixture.client();
+    client.send(
+        6,
+        &message!(DescribeGroupsRequest {
+            groups: vec![GROUP.into()]
+        }),
+    );
+    client.send(
+        1,
+        &message!(ConsumerGroupDescribeRequest {
+            group_ids: vec![GROUP.into()]
+        }),
+    );
+    for _ in 0..2 {
+        let frame = client.read_frame().unwrap();
+        let text = String::from_utf8_lossy(&frame);
+        assert!(
+            text.contains("orders") && !text.contains("secret"),
+            "{text:?}"
+        );
+    }
+}
+
+#[test]
 fn a_client_can_use_only_the_groups_that_the_program_allows() {
     let options = KafkaOptions::new().authorize(|access| match access.resource {
         Resource::Group(name) => name == GROUP && access.operation == Operation::Read,
