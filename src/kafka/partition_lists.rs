@@ -11,8 +11,7 @@ use std::hash::Hash;
 
 /// Removes repeated partitions from a request. As in Kafka, the last entry of a partition counts.
 ///
-/// Produce is not in this table, because each of its entries is an append of its own. OffsetFetch
-/// merges its lists itself.
+/// Produce is not in this table, because each of its entries is an append of its own.
 ///
 /// # Errors
 /// `TooLarge` if the request names more than [`ELEMENTS_MAX`] different partitions.
@@ -43,6 +42,28 @@ pub(crate) fn limit(request: &mut dyn Any) -> Result<()> {
         ElectLeadersRequest.topic_partitions: it => it.topic.clone(), partitions;
         AlterPartitionReassignmentsRequest.topics:
             it => it.name.clone(), partitions.partition_index;
+    }
+    // These have a list of topics for each group or directory, whose place is a part of the name.
+    if let Some(request) = request.downcast_mut::<OffsetFetchRequest>() {
+        let mut lists = Vec::new();
+        for topic in request.topics.iter_mut().flatten() {
+            lists.push(((0, topic.name.clone()), &mut topic.partition_indexes));
+        }
+        for (place, group) in request.groups.iter_mut().enumerate() {
+            for topic in group.topics.iter_mut().flatten() {
+                lists.push(((place, topic.name.clone()), &mut topic.partition_indexes));
+            }
+        }
+        return remove_repeated(lists.into_iter(), |number: &i32| *number);
+    }
+    if let Some(request) = request.downcast_mut::<AlterReplicaLogDirsRequest>() {
+        let mut lists = Vec::new();
+        for (place, directory) in request.dirs.iter_mut().enumerate() {
+            for topic in &mut directory.topics {
+                lists.push(((place, topic.name.clone()), &mut topic.partitions));
+            }
+        }
+        return remove_repeated(lists.into_iter(), |number: &i32| *number);
     }
     Ok(())
 }

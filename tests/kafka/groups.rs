@@ -492,6 +492,45 @@ fn a_partition_that_a_request_repeats_counts_once() {
 }
 
 #[test]
+fn the_partitions_of_all_groups_or_directories_of_a_request_count_together() {
+    let fixture = Fixture::new();
+    let topic = message!(offset_fetch_request::OffsetFetchRequestTopics {
+        name: "orders".into(),
+        partition_indexes: (0..50_001).collect(),
+    });
+    let groups = ["one", "other"].map(|name| {
+        message!(offset_fetch_request::OffsetFetchRequestGroup {
+            group_id: name.into(),
+            topics: Some(vec![topic.clone()]),
+        })
+    });
+    let mut client = fixture.client();
+    client.send(
+        8,
+        &message!(OffsetFetchRequest {
+            groups: groups.to_vec()
+        }),
+    );
+    assert!(client.is_closed());
+
+    let topic = message!(alter_replica_log_dirs_request::AlterReplicaLogDirTopic {
+        name: "orders".into(),
+        partitions: (0..50_001).collect(),
+    });
+    let directory = message!(alter_replica_log_dirs_request::AlterReplicaLogDir {
+        topics: vec![topic]
+    });
+    let mut client = fixture.client();
+    client.send(
+        2,
+        &message!(AlterReplicaLogDirsRequest {
+            dirs: vec![directory; 2]
+        }),
+    );
+    assert!(client.is_closed());
+}
+
+#[test]
 fn the_name_of_a_group_has_a_limit() {
     let fixture = Fixture::new();
     let mut client = fixture.client();
