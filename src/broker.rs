@@ -1365,7 +1365,11 @@ impl Broker {
 
     fn describe_own_group(&self, name: &str) -> Result<GroupDescription> {
         let mut group = self.loaded_groups()?.describe(name, |partition| {
-            let topic = self.find_topic(&partition.topic)?;
+            let topic = match &*partition.topic {
+                // Kafka's clients can read it, and a pattern such as `.*` matches it.
+                OFFSETS_TOPIC => self.stored_topic(OFFSETS_TOPIC)?,
+                other => self.find_topic(other)?,
+            };
             Ok((topic.id(), topic.open_partition(partition.partition)))
         })?;
         if self.is_read_only() {

@@ -531,6 +531,22 @@ fn the_partitions_of_all_groups_or_directories_of_a_request_count_together() {
 }
 
 #[test]
+fn a_group_that_reads_the_topic_with_the_offsets_has_a_lag() {
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
+    // The first commit creates that topic.
+    for topic in ["orders", "__consumer_offsets"] {
+        let response = client.call(9, commit_request(topic, 0, 0));
+        assert_eq!(response.topics[0].partitions[0].error_code, 0);
+    }
+    let partitions = fixture.broker.describe_group(GROUP).unwrap().partitions;
+    let own = partitions
+        .iter()
+        .find(|it| &*it.partition.topic == "__consumer_offsets");
+    assert!(own.unwrap().lag().is_some(), "{partitions:?}");
+}
+
+#[test]
 fn the_name_of_a_group_has_a_limit() {
     let fixture = Fixture::new();
     let mut client = fixture.client();
