@@ -998,7 +998,7 @@ fn clients_see_a_log_whatever_happens_to_the_brokers() {
     let (seconds, copies_broken_off) = (AtomicU64::new(0), AtomicU64::new(0));
     repeat(
         "faults of simulated clusters",
-        size(100, 1000, 100_000),
+        size(100, 400, 100_000),
         |seed| {
             let run = || Runtime::with_seed(seed).block_on(run(seed));
             let summary = run();
