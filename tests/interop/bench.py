@@ -65,6 +65,11 @@ def memory_mib(pid):
     return int(re.search(r"VmRSS:\s*(\d+)", pathlib.Path(f"/proc/{pid}/status").read_text())[1]) / 1024
 
 
+def processor_seconds(pid):
+    fields = pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
 def tool(name, *arguments):
     command = [kafka / f"bin/kafka-{name}-perf-test.sh", "--bootstrap-server", servers, *arguments]
     return subprocess.check_output(list(map(str, command)), text=True).strip().splitlines()[-1]
@@ -119,8 +124,12 @@ def measure(run, settings):
             produce("warm", 100, LOADS[100] // 2)
             consume("warm", LOADS[100] // 2)
         for size, count in LOADS.items():
+            before = processor_seconds(pid)
             yield f"produce {size} B, records/s", produce(size, size, count)
             yield f"consume {size} B, records/s", consume(size, count)
+            # On a small machine the client is the limit, and only this row shows the difference.
+            micros = 1e6 * (processor_seconds(pid) - before) / count
+            yield f"processor time of the server for a record of {size} B, µs", micros
         yield "p99 of a producer that waits, ms", p99_millis("latency")
         with contextlib.ExitStack() as stack:
             connect = lambda: stack.enter_context(socket.create_connection(("127.0.0.1", port)))
@@ -145,5 +154,5 @@ print(f"| | {' | '.join(columns)} | written to Kafka |\n|---|--:|--:|--:|--:|")
 for row, by_column in figures.items():
     medians = [statistics.median(by_column[column]) for column in columns]
     cells = [f"{it:,.0f}" if it >= 100 else f"{it:.2f}" for it in medians]
-    print(f"| {row} | {' | '.join(cells)} | {medians[1] / medians[0]:.2f} |")
+    print(f"| {row} | {' | '.join(cells)} | {medians[1] / medians[0]:.2g} |")
 print("the table above compares annals with Apache Kafka" + ", with little data" * is_short)

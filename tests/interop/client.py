@@ -86,5 +86,5 @@ assert [next(copies).value for _ in copied] == [b"committed"] * 10
 copies.close()
 
 admin.delete_topics(["orders", "copies"])
-eventually(lambda: set(admin.list_topics()) <= {"__annals.transactions"})
+eventually(lambda: set(admin.list_topics()) <= {"__annals.transactions", "__consumer_offsets"})
 admin.close()

@@ -48,6 +48,8 @@ CLIENT = {
     "retry.backoff.ms": 10,
     "retry.backoff.max.ms": 100,
     "topic.metadata.refresh.interval.ms": 1000,
+    # The clients keep their handles of brokers when all brokers are down. See `COPIER`.
+    "metadata.recovery.strategy": "none",
     **QUIET,
 }
 READER = {**CLIENT, "enable.auto.commit": False, "fetch.wait.max.ms": 100}
@@ -55,11 +57,8 @@ READER = {**CLIENT, "enable.auto.commit": False, "fetch.wait.max.ms": 100}
 # longer lists one. But it keeps the old handle of a group's coordinator in a cache. The next
 # send_offsets_to_transaction waits for that handle to connect, ignores its own timeout, and looks
 # again only when a connection opens or closes. It does the same with Apache Kafka 4.4.
-# The first setting keeps the handles when all brokers are down. In a cluster, the second one ends
-# the wait by closing an idle connection.
-COPIER = {"metadata.recovery.strategy": "none"}
-if broker_count > 1:
-    COPIER["connections.max.idle.ms"] = 3000
+# In a cluster, this setting ends the wait by closing an idle connection.
+COPIER = {"connections.max.idle.ms": 3000} if broker_count > 1 else {}
 history = History()
 # Counts the successes of each client.
 progress = collections.Counter()
@@ -77,6 +76,8 @@ class Broker:
     def start(self):
         with open(f"{self.directory}.log", "ab") as log:
             self.process = subprocess.Popen(self.command, stdout=subprocess.PIPE, stderr=log)
+        # For `run`, which has to end the brokers if this process crashes.
+        self.directory.with_suffix(".pid").write_text(f"{self.process.pid}\n")
 
     def await_serving(self):
         if not any(line.startswith(b"kafka://") for line in self.process.stdout):

@@ -2,16 +2,23 @@
 """Usage: mirror.py ANNALS-HOST:PORT KAFKA-HOST:PORT JARS DIR
 
 MirrorMaker 2 copies a topic from annals to a real Kafka, and one in the other direction, each with
-the offsets of a group."""
+its settings and the offsets of a group."""
 import contextlib
 import pathlib
 import sys
 
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, ConfigResource
 
 from support import QUIET, create_topic, eventually, read_all, running, write_properties
 
 COUNT, PARTITIONS = 3000, 3
+SETTINGS = {
+    "cleanup.policy": "compact",
+    "compression.type": "lz4",
+    "min.cleanable.dirty.ratio": "0.1",
+    "min.compaction.lag.ms": "3600000",
+}
 clusters = {"annals": sys.argv[1], "kafka": sys.argv[2]}
 directions = [("annals", "kafka"), ("kafka", "annals")]
 jars, work = sys.argv[3], pathlib.Path(sys.argv[4])
@@ -37,6 +44,12 @@ def await_copies(count):
         has_all = lambda: len(content(target, f"{source}.orders")) >= count
         eventually(f"{target} has {count} records", has_all, pause=1)
         assert content(target, f"{source}.orders") == content(source, "orders")
+
+
+def has_settings(cluster, topic):
+    admin = AdminClient({"bootstrap.servers": clusters[cluster], **QUIET})
+    [described] = admin.describe_configs([ConfigResource("topic", topic)]).values()
+    return all(described.result()[name].value == value for name, value in SETTINGS.items())
 
 
 def group(cluster):
@@ -69,7 +82,7 @@ for source, target in directions:
     properties[f"{source}.bootstrap.servers"] = clusters[source]
     properties[f"{source}->{target}.enabled"] = "true"
     properties[f"{source}->{target}.topics"] = "orders"
-    create_topic(clusters[source], "orders", PARTITIONS)
+    create_topic(clusters[source], "orders", PARTITIONS, SETTINGS)
 
 produce(range(COUNT // 2))
 end = COUNT // PARTITIONS
@@ -82,9 +95,10 @@ with running([*java, "org.apache.kafka.connect.mirror.MirrorMaker", path], work 
     produce(range(COUNT // 2, COUNT))
     await_copies(COUNT)
     for source, target in directions:
+        eventually(f"{target} has the settings", lambda: has_settings(target, f"{source}.orders"))
         with group(target) as consumer:
             offset = lambda: consumer.committed([TopicPartition(f"{source}.orders", 0)])[0].offset
             eventually(f"{target} has the group's offset", lambda: offset() > 0, pause=1)
             # MirrorMaker may translate an offset to an earlier one, but never to a later one.
             assert offset() <= end // 2
-print(f"{COUNT} records and the offset of a group, to Apache Kafka and from it")
+print(f"{COUNT} records, the settings and the offset of a group, to Apache Kafka and from it")
