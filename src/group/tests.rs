@@ -279,5 +279,6 @@ fn a_second_member_soon_gets_half_of_the_largest_topic() {
         .assign(&members, &members[0].partitions)
         .unwrap();
     assert_eq!(owners.iter().sum::<usize>(), 50_000);
-    assert!(start.elapsed() < Duration::from_secs(10));
+    // It takes a fraction of a second, and about twenty on an emulated processor that is busy.
+    assert!(start.elapsed() < Duration::from_secs(60));
 }
