@@ -871,12 +871,11 @@ fn bash_completes_commands_and_options() {
 #[test]
 fn the_environment_names_the_directory() {
     let (_dir, data) = with_topic("orders");
-    for mut command in [tool("topic list"), on(&data, "topic list")] {
-        let directory = if command.get_args().count() == 2 {
-            data.as_path()
-        } else {
-            Path::new("nowhere")
-        };
+    // `--dir` wins over the variable.
+    for (mut command, directory) in [
+        (tool("topic list"), data.as_path()),
+        (on(&data, "topic list"), Path::new("nowhere")),
+    ] {
         assert_eq!(
             Run::from(command.env("ANNALS_DIR", directory).output().unwrap()).ok(),
             "orders\t1 partition\t0 records\t0 B\n"
