@@ -58,9 +58,11 @@ macro_rules! setter_example {
 macro_rules! given {
     (clock) => { "# let clock = Clock::manual(Timestamp::from_millis(0));\n" };
     (disk) => { "# let disk = SimDisk::new(1);\n" };
-    // A real directory that does not exist yet. It is removed at the end.
+    // A real directory that does not exist yet. It is removed at the end. Under an emulator, the
+    // examples are threads of one process.
     (path) => { "\
-        # let path = std::env::temp_dir().join(format!(\"annals-example-{}\", std::process::id()));\n\
+        # let owner = (std::process::id(), std::thread::current().id());\n\
+        # let path = std::env::temp_dir().join(format!(\"annals-example-{}-{:?}\", owner.0, owner.1));\n\
         # struct Remove(std::path::PathBuf);\n\
         # impl Drop for Remove { fn drop(&mut self) { let _ = std::fs::remove_dir_all(&self.0); } }\n\
         # let _remove = Remove(path.clone());\n"
