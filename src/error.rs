@@ -323,8 +323,8 @@ impl Error {
     /// The system's error number, if a system call has caused this error.
     ///
     #[doc = example!(path)]
-    /// let error = Broker::open_read_only(path.join("missing")).unwrap_err();
-    /// assert_eq!(error.raw_os_error(), Some(2)); // ENOENT
+    /// let error = Broker::open_read_only(&path).unwrap_err(); // There is no such directory.
+    /// assert_eq!(error.raw_os_error(), Some(2)); // ENOENT, or ERROR_FILE_NOT_FOUND
     #[doc = example!(end)]
     pub fn raw_os_error(&self) -> Option<i32> {
         std::iter::successors(std::error::Error::source(self), |cause| cause.source())
