@@ -13,6 +13,7 @@
 //! let mut lines = Vec::new();
 //! dump(directory.join("tail-1"), Detail::Batches, &mut |part| lines.push(part.to_string()))?;
 //! assert!(lines[1].starts_with("48 batch base_offset=0 records=2 next_offset=2 "), "{lines:?}");
+//! # partition.close()?;
 //! # std::fs::remove_dir_all(directory)?;
 //! # Ok::<(), annals::Error>(())
 //! ```

@@ -228,6 +228,7 @@ impl Partition {
     /// log.append_if(end, [Record::new("the account is empty")]).wait()?;
     /// let error = log.append_if(end, [Record::new("the account has 5 euros")]).wait().unwrap_err();
     /// assert_eq!(error.kind(), ErrorKind::Conflict);
+    /// # log.close()?;
     /// # std::fs::remove_dir_all(&directory)?;
     /// # Ok::<(), annals::Error>(())
     /// ```
@@ -784,6 +785,7 @@ impl Partition {
     ///     println!("{}: offset {} is lost", damage.file, damage.offset);
     /// }
     /// # assert!(log.verify()?.is_empty());
+    /// # log.close()?;
     /// # std::fs::remove_dir_all(&directory)?;
     /// # Ok::<(), annals::Error>(())
     /// ```

@@ -38,6 +38,7 @@ const DECODED_BYTES_MAX: usize = 8 << 20;
 /// assert_eq!(records.iter().map(|record| record.value()).collect::<Vec<_>>(), [b"b"]);
 /// assert!(reader.next().is_none());
 /// assert_eq!(reader.next_offset(), 2);
+/// # log.close()?;
 /// # std::fs::remove_dir_all(&directory)?;
 /// # Ok::<(), annals::Error>(())
 /// ```
