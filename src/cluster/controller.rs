@@ -224,7 +224,11 @@ impl Controller {
             );
         }
         let description = self.statuses.describe().await;
-        if node != self.context.id && !catalog.is_alive(&metrics, node) {
+        // A new leader has not heard from all followers yet, so the statuses count as well.
+        let is_running = node == self.context.id
+            || catalog.is_alive(&metrics, node)
+            || (description.brokers.iter()).any(|it| it.number == number && it.is_alive);
+        if !is_running {
             self.ensure_shards_work_without(number, &description)
                 .await?;
         } else if !self.move_replicas_off(number, &description)? {

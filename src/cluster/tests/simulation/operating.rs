@@ -226,3 +226,18 @@ fn a_running_broker_is_not_removed_while_another_one_is_dead() {
         world.append_to_all("orders", 1).await;
     });
 }
+
+#[test]
+fn a_new_leader_does_not_take_a_running_broker_for_dead() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        // Broker 3 responds a little later than broker 1 to the new leader of the catalog.
+        let end = Types::now() + Duration::from_millis(300);
+        world.net.0.lock().paused.insert("3".to_owned(), end);
+        let (old, new) = (world.leader(CATALOG), world.node(2).shards.catalog());
+        old.raft.trigger().transfer_leader(new.id).await.unwrap();
+        until("broker 2 leads", || new.has_majority()).await;
+        assert!(!new.is_alive(&new.metrics(), world.node(3).context.id));
+        assert!(!world.node(2).controller.try_remove(3).await.unwrap());
+    });
+}
