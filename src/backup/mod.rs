@@ -145,7 +145,13 @@ impl Broker {
         let replicas = Replicas::find(self)?;
         let _lock = schedule::lock(&*directory, Maintenance::Background)?;
         let mut backup = Backup::begin(source, replicas, directory)?;
-        if let Err(error) = retry(|| backup.stage()) {
+        let staged = retry(|| backup.stage()).and_then(|()| {
+            backup
+                .replicas
+                .iter_mut()
+                .try_for_each(Replicas::read_purges)
+        });
+        if let Err(error) = staged {
             backup.discard_staged();
             return Err(error);
         }

@@ -65,6 +65,11 @@ impl Replicas {
         self.catalog.shards.contains(&shard)
     }
 
+    /// Notes which tombstones the partitions may lack. Call this when they are copied.
+    pub(super) fn read_purges(&mut self) -> Result<()> {
+        super::retry(|| self.catalog.read_purges(&*self.directory))
+    }
+
     /// Stores the copy of the catalog in a backup that has none.
     pub(super) fn install(self, target: &dyn Directory) -> Result<()> {
         let directory = target.create_directory(CLUSTER_DIRECTORY)?;
@@ -100,6 +105,10 @@ impl CatalogCopy {
     }
 
     fn transactions(&self) -> Transactions {
+        match self.never_exists {}
+    }
+
+    fn read_purges(&mut self, _: &dyn Directory) -> Result<()> {
         match self.never_exists {}
     }
 

@@ -13,18 +13,18 @@ use crate::broker::{Broker, BrokerOptions, CLUSTER_DIRECTORY, Peers, TRANSACTION
 use crate::cluster::catch_up::read_records;
 use crate::cluster::metadata::Metadata;
 use crate::cluster::raft::state_machine::match_topics;
-use crate::cluster::replica_log::ReplicaLog;
+use crate::cluster::replica_log::{PartitionKey, ReplicaLog};
 use crate::cluster::state::catalog::parse_settings;
 use crate::cluster::stored::{CatalogCopy, InShard, StoredReplica};
 use crate::coordinator::{Offsets, Status, TransactionState, Transactions};
 use crate::disk::Directory;
 use crate::error::unless;
 use crate::group::replace_stored_offsets;
-use crate::log::{OffsetQuery, ProducerDescription};
+use crate::log::{OffsetQuery, ProducerDescription, Purges};
 use crate::partition::{Condition, Partition};
 use crate::receipt::Durability;
 use crate::record::{
-    BatchRef, FRAME_LEN, Marker, Outcome, SealedBatch, Timestamp, TopicPartition, place,
+    BatchRef, FRAME_LEN, Marker, Outcome, Revision, SealedBatch, Timestamp, TopicPartition, place,
 };
 use crate::replication::{CATALOG, Command, shard_of};
 use crate::schedule::Maintenance;
@@ -285,6 +285,8 @@ struct Logs<'a> {
     catalog_len: u64,
     /// See [`DetachReport::lacks_topics`].
     lacks_topics: bool,
+    /// The purges of tombstones that the shards have allowed.
+    purges: BTreeMap<PartitionKey, Purges>,
 }
 
 impl<'a> Logs<'a> {
@@ -299,6 +301,7 @@ impl<'a> Logs<'a> {
             topics,
             catalog_len: catalog.state.as_ref().map_or(0, |it| it.digest().count),
             lacks_topics: false,
+            purges: catalog.purges.clone(),
         })
     }
 
@@ -350,6 +353,7 @@ impl<'a> Logs<'a> {
             .and_then(|replica| replica.map(|it| it.replay(&mut effect)).transpose());
         if let Some(state) = replayed.map_err(|error| error.attach(InShard(shard)))? {
             self.lacks_topics |= has_skipped && state.shard.catalog_len > self.catalog_len;
+            self.purges.extend(state.shard.purges());
         }
         Ok(())
     }
@@ -368,6 +372,9 @@ impl<'a> Logs<'a> {
         if catalog.cluster != own.cluster {
             let path = other.path().display();
             bail!(Conflict, "{path} belongs to another cluster");
+        }
+        for (key, purges) in &catalog.purges {
+            self.purges.entry(*key).or_insert(*purges);
         }
         let options = BrokerOptions::new().maintenance(Maintenance::Manual);
         let source = options.open_read_only_in(other.clone())?;
@@ -413,8 +420,14 @@ impl<'a> Logs<'a> {
                 }
                 // A lone broker has no leader epochs, and a new cluster counts them anew.
                 committed.leader_epoch = None;
-                // The offset is valid after all truncations that this log has counted.
-                committed.revision.truncations = log.read(end).revision_at(end).truncations;
+                // The commit has the counts of the shard. From now on, those of the log apply.
+                let purges = self.purges.get(&(committed.topic_id, partition.partition));
+                let purges = purges.copied().unwrap_or_default();
+                let has_missed = purges.affect(committed.revision.purges, offset);
+                committed.revision = log.read(end).revision_at(end);
+                if has_missed {
+                    committed.revision.purges = Revision::MISSED_PURGE;
+                }
             }
         }
         offsets

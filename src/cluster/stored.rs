@@ -10,12 +10,14 @@ use crate::cluster::raft::hard_state::{
     AtomicFile, Checkpoint, CheckpointFile, Content, HardStateFile,
 };
 use crate::cluster::raft::log_store::{JOURNAL, decode_entry};
+use crate::cluster::replica_log::PartitionKey;
 use crate::cluster::state::State;
+use crate::cluster::state::catalog::{TopicState, parse_settings};
 use crate::cluster::types::{ClusterId, LEVEL, ensure_level};
 use crate::coordinator::Transactions;
 use crate::disk::Directory;
 use crate::error::unless;
-use crate::log::{Shared, SharedOptions};
+use crate::log::{Purges, Shared, SharedOptions};
 use crate::partition::Partition;
 use crate::receipt::Durability;
 use crate::replication::{CATALOG, Command, data_shards};
@@ -23,7 +25,7 @@ use crate::schedule::Maintenance;
 use crate::settings::TopicOptions;
 use crate::{ErrorKind, Result};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Gets each command that a replay has accepted, with the first offset and the leader epoch of an
@@ -127,6 +129,10 @@ pub(crate) struct CatalogCopy {
     pub(crate) shards: BTreeSet<u32>,
     /// Whether this is a backup in which the shards and the catalog were made to fit together.
     pub(super) is_consistent: bool,
+    /// In a backup: the purges of tombstones that the shards have allowed. Committed offsets refer
+    /// to these counts, and not to those of the logs.
+    #[serde(default)]
+    pub(super) purges: BTreeMap<PartitionKey, Purges>,
 }
 
 impl Content for CatalogCopy {
@@ -171,6 +177,27 @@ impl CatalogCopy {
             .map_or_else(Transactions::default, |it| {
                 it.catalog.coordinator.lock().transactions().clone()
             })
+    }
+
+    /// Adds the purges of the data shards in the directory `~cluster`. Call this after the
+    /// partitions were copied, so that it covers all tombstones that the copies lack.
+    pub(crate) fn read_purges(&mut self, directory: &dyn Directory) -> Result<()> {
+        let is_compacted = |topic: &TopicState| {
+            parse_settings(&topic.settings)
+                .is_ok_and(|(_, options)| options.compaction.tombstone_age().is_some())
+        };
+        let mut topics = self.state.iter().flat_map(|it| it.catalog.topics.values());
+        if !topics.any(is_compacted) {
+            // Replaying the journals takes some time.
+            return Ok(());
+        }
+        for shard in &self.shards {
+            if let Some(replica) = StoredReplica::open(directory, *shard)? {
+                let state = replica.replay(&mut |_, _, _| Ok(()))?;
+                self.purges.extend(state.shard.purges());
+            }
+        }
+        Ok(())
     }
 
     /// Writes this into the empty directory `~cluster` of a backup. `has_waited` says whether the

@@ -254,6 +254,11 @@ impl Purges {
     pub(crate) fn is_none(&self) -> bool {
         self.count == 0
     }
+
+    /// Whether a reader that is at `offset`, and began after `seen` purges, may miss a tombstone.
+    pub(crate) fn affect(self, seen: u32, offset: u64) -> bool {
+        seen == crate::record::Revision::MISSED_PURGE || seen < self.count && offset < self.end
+    }
 }
 
 /// The latest [`Purges`] that are known. They can be read without a lock.

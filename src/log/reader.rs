@@ -160,7 +160,7 @@ impl LogReader {
         Revision {
             truncations: history.last_truncation().0,
             purges: match self.purges {
-                Some(purges) if !is_past_purges => purges,
+                Some(purges) if !is_past_purges || self.has_missed_purge() => purges,
                 _ => purges_now,
             },
         }
@@ -174,8 +174,11 @@ impl LogReader {
         if self.position == 0 {
             return None;
         }
-        // A repaired log counts from 0 again.
-        self.purges = Some(revision.purges.min(self.log.history.purges()));
+        self.purges = Some(match revision.purges {
+            Revision::MISSED_PURGE => Revision::MISSED_PURGE,
+            // A repaired log counts from 0 again.
+            count => count.min(self.log.history.purges()),
+        });
         let (truncations, end) = self.log.history.last_truncation();
         let end = end.filter(|end| truncations > revision.truncations && *end < self.position);
         let count = truncations.saturating_sub(revision.truncations);
@@ -202,7 +205,12 @@ impl LogReader {
         let is_purged = self
             .purges
             .is_some_and(|purges| purges < log.history.purges());
-        self.position < log.bounds.start() || is_purged && !is_truncated
+        self.position < log.bounds.start()
+            || (is_purged || self.has_missed_purge()) && !is_truncated
+    }
+
+    fn has_missed_purge(&self) -> bool {
+        self.purges == Some(Revision::MISSED_PURGE)
     }
 
     /// The end of what the reader sees. Syncs first if the record at the position needs that.
@@ -350,7 +358,8 @@ impl LogReader {
             );
             return Err(segment.damage(0, offset, message).into());
         }
-        if self.purges.is_some_and(|purges| purge > purges) && offset < log.history.purged_to() {
+        let is_purged = self.purges.is_some_and(|purges| purge > purges);
+        if is_purged && offset < log.history.purged_to() || self.has_missed_purge() {
             return Err(missed_tombstones(offset));
         }
         *purges = self.purges.or(Some(purges_now.max(purge)));

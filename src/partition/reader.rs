@@ -356,7 +356,7 @@ impl RoutedReader {
     /// Whether a tombstone at `offset` or later may be gone, whose value this reader has returned.
     fn misses_tombstones(&self, offset: u64) -> bool {
         let purges = self.partition.purges.get();
-        self.purges.is_some_and(|seen| seen < purges.count) && offset < purges.end
+        self.purges.is_some_and(|seen| purges.affect(seen, offset))
     }
 
     fn revision_at(&self, offset: u64) -> Revision {

@@ -118,8 +118,14 @@ impl fmt::Display for TopicPartition {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Revision {
     pub(crate) truncations: u64,
-    /// Compactions that have removed tombstones.
+    /// Compactions that have removed tombstones, or [`Revision::MISSED_PURGE`].
     pub(crate) purges: u32,
+}
+
+impl Revision {
+    /// Stands for a count of another log, whose reader is known to have missed tombstones. No count
+    /// of this log could say so, because it may have been copied without those tombstones.
+    pub(crate) const MISSED_PURGE: u32 = u32::MAX;
 }
 
 /// A name and a value that are stored with a record.

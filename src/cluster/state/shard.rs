@@ -37,6 +37,12 @@ pub(crate) struct PartitionState {
 }
 
 impl ShardState {
+    /// The partitions in which tombstones may have been removed.
+    pub(crate) fn purges(&self) -> impl Iterator<Item = ((u128, u32), Purges)> {
+        let all = self.logs.iter().map(|(key, row)| (*key, row.purges));
+        all.filter(|(_, purges)| !purges.is_none())
+    }
+
     /// The end of the partition, if `command` is an append.
     pub(crate) fn end_before(&self, command: &Command) -> Option<u64> {
         let Command::Append {

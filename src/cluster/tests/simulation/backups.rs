@@ -432,3 +432,67 @@ fn compacted_batches_are_not_taken_for_other_ones() -> Result<()> {
     assert_says(&append(1, 2).unwrap_err(), ErrorKind::Diverged, "offset 2");
     Ok(())
 }
+
+/// Each replica counts its own purges, and one that was copied after a purge has counted none.
+#[test]
+fn after_detaching_exactly_the_groups_that_have_missed_tombstones_are_told() {
+    let consumer = |broker: &Broker, group: &str| {
+        let options = broker.consumer().group(group).assign([("prices", 0)]);
+        options
+            .reset_below_start(crate::Reset::Error)
+            .build()
+            .unwrap()
+    };
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let options = TopicOptions::new()
+            .segment_bytes_max(4 << 10)
+            .compaction(Compaction::ByKey(Duration::from_secs(1)));
+        let (name, settings) = ("prices".into(), options.to_text(4));
+        let create = Command::CreateTopic { name, settings };
+        world.node(1).context.submit(create).await.unwrap();
+        let log = world
+            .broker(1)
+            .topic("prices")
+            .unwrap()
+            .partition(0)
+            .unwrap();
+        log.append([Record::new("1").key("apple")]).await.unwrap();
+        log.append([Record::tombstone().key("apple")])
+            .await
+            .unwrap();
+        for key in 0..20 {
+            log.append([Record::new(&[7; 400]).key(&[key])])
+                .await
+                .unwrap();
+        }
+        let commit = async |world: &World, group| {
+            sleep(300).await;
+            let mut consumer = consumer(&world.broker(1), group);
+            assert!(!consumer.poll(Duration::ZERO).unwrap().is_empty());
+            consumer.commit_offsets([(("prices", 0), 1)]).await.unwrap();
+        };
+        commit(&world, "early").await;
+        for _ in 0..3 {
+            (1..=3).for_each(|number| world.compact(number));
+            sleep(6000).await;
+        }
+        commit(&world, "late").await;
+        world.restart(&[2], |_| new_disk(2)).await;
+        world.entered(2).await.unwrap();
+
+        let options = || BrokerOptions::new().maintenance(Maintenance::Manual);
+        let (copied, backup) = (world.stop(2).await, SimDisk::new(7));
+        let viewer = options().open_read_only_in(copied.root()).unwrap();
+        viewer.backup_in(backup.root()).unwrap();
+        drop(viewer);
+        for disk in [world.stop(1).await, copied, backup] {
+            Cluster::detach_in(disk.root(), &[]).unwrap();
+            let alone = options().open_in(disk.root()).unwrap();
+            let error = consumer(&alone, "early").poll(Duration::ZERO).unwrap_err();
+            assert_says(&error, ErrorKind::OutOfRange, "tombstones");
+            let records = consumer(&alone, "late").poll(Duration::ZERO).unwrap();
+            assert_eq!(records.first().unwrap().offset(), 2);
+        }
+    });
+}
