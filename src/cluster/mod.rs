@@ -563,7 +563,7 @@ impl Peers for Cluster {
         );
         let (sender, is_ready) = crossbeam_channel::bounded(1);
         let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_time()
+            .enable_all()
             .build()?;
         let run = async move {
             let start = async {
@@ -592,7 +592,6 @@ impl Peers for Cluster {
             if entered.is_ok() && sender.send(Ok(())).is_ok() {
                 node.context.stopped().await;
             }
-            // An error is sent only after the shutdown, so that the user can retry at once.
             node.shut_down().await;
             let catalog = node.shards.catalog();
             if entered.is_err() && !catalog.is_member() && catalog.machine.state().applied.is_none()
@@ -611,10 +610,15 @@ impl Peers for Cluster {
         let thread = std::thread::Builder::new()
             .name("annals-cluster".to_owned())
             .spawn(move || runtime.block_on(run))?;
-        *handle.thread.lock() = Some(thread);
-        is_ready
-            .recv()
-            .map_err(|_| error!(Closed, "the thread of the cluster has ended"))?
+        let ended = |_| Err(error!(Closed, "the thread of the cluster has ended"));
+        let result = is_ready.recv().unwrap_or_else(ended);
+        match result {
+            Ok(()) => *handle.thread.lock() = Some(thread),
+            // Wait until the address is free, so that the user can retry at once. A panic of the
+            // thread was reported by the panic hook.
+            Err(_) => drop(thread.join()),
+        }
+        result
     }
 
     /// The simulation starts the node itself, on its own runtime.
@@ -635,8 +639,10 @@ impl Peers for Cluster {
 #[derive(Debug)]
 pub struct Remote {
     address: String,
-    runtime: tokio::runtime::Runtime,
+    runtime: tokio::runtime::Handle,
     rpc: Arc<Rpc>,
+    /// Dropping this ends the thread of the runtime, which keeps the connections between calls.
+    _stop: tokio::sync::oneshot::Sender<()>,
 }
 
 impl Remote {
@@ -658,14 +664,21 @@ impl Remote {
             TcpStream::connect(&address).map_err(|error| Error::from(error).at(&address))?;
         let own = TcpListener::bind((probe.local_addr()?.ip(), 0))?.local_addr()?;
         let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_time()
+            .enable_all()
             .build()?;
+        let handle = runtime.handle().clone();
+        let (stop, stopped) = tokio::sync::oneshot::channel();
+        std::thread::Builder::new()
+            .name("annals-network".to_owned())
+            .spawn(move || runtime.block_on(stopped))?;
+        let _entered = handle.enter();
         let transport = Arc::new(Tcp::new(own.to_string(), None, tls, PROPOSAL_TIMEOUT / 3));
         let rpc = Rpc::start(transport, None, fastrand::u64(..), Timing::default())?;
         Ok(Self {
             address,
-            runtime,
+            runtime: handle.clone(),
             rpc,
+            _stop: stop,
         })
     }
 
@@ -731,11 +744,5 @@ impl Remote {
         let request = &Request::Remove(number);
         let try_remove = || async { self.call::<Mirrored<_>>(request).await?.0 };
         self.runtime.block_on(until_removed(was_member, try_remove))
-    }
-}
-
-impl Drop for Remote {
-    fn drop(&mut self) {
-        self.rpc.close();
     }
 }

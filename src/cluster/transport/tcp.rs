@@ -3,23 +3,27 @@
 //! The sender opens one connection for each lane to another broker. In a handshake, it sends its
 //! address and the receiver confirms. Frames follow, each with its length in front. A broken
 //! connection is opened again for the next frame. With certificates, all of this is encrypted.
+//!
+//! The connections are tasks on the runtime of the node, and end with it. On a thread of their own,
+//! each frame would have to wake two threads at both ends.
 
 use crate::cluster::transport::tls::{Stream, Tls};
 use crate::cluster::transport::{FRAME_LEN_MAX, Inbox, Lane, Transport};
 use crate::{Error, Result};
-use futures_util::future::select;
+
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::net::SocketAddr;
-use std::pin::pin;
+use std::net::{SocketAddr, ToSocketAddrs};
+
 use std::sync::Arc;
-use std::thread::JoinHandle;
+
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, BufWriter};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 /// The first bytes of each connection, in both directions.
@@ -62,8 +66,8 @@ type Troubles = Arc<Mutex<BTreeMap<String, String>>>;
 #[derive(Debug)]
 struct Running {
     runtime: Handle,
-    stop: oneshot::Sender<()>,
-    thread: JoinHandle<()>,
+    /// The task that owns the listener.
+    accepting: JoinHandle<()>,
     queues: BTreeMap<(String, Lane), mpsc::Sender<Vec<u8>>>,
 }
 
@@ -86,6 +90,7 @@ impl Tcp {
 }
 
 impl Transport for Tcp {
+    /// This has to be called on a runtime.
     fn start(&self, inbox: Inbox) -> Result<()> {
         let is_wildcard = |address: SocketAddr| address.ip().is_unspecified();
         if self.address.parse().is_ok_and(is_wildcard) {
@@ -112,32 +117,11 @@ impl Transport for Tcp {
                 "if this computer does not have the address, set `listen` to one that it has";
             error.restate(error.kind(), format!("{error}: {advice}"))
         })?;
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
-        let handle = runtime.handle().clone();
-        let (stop, stopped) = oneshot::channel::<()>();
-        let listener = {
-            let _runtime = runtime.enter();
-            TcpListener::from_std(listener)?
-        };
-        let (tls, connect_timeout) = (self.tls.clone(), self.connect_timeout);
-        let run = move || {
-            runtime.block_on(select(
-                pin!(accept(&listener, tls, &inbox, connect_timeout)),
-                stopped,
-            ));
-            // All connections end with the runtime. Do not wait for DNS lookups that are still
-            // running.
-            runtime.shutdown_background();
-        };
-        let thread = std::thread::Builder::new()
-            .name("annals-network".to_owned())
-            .spawn(run)?;
+        let listener = TcpListener::from_std(listener)?;
+        let accepting = accept(listener, self.tls.clone(), inbox, self.connect_timeout);
         *self.running.lock() = Some(Running {
-            runtime: handle,
-            stop,
-            thread,
+            runtime: Handle::current(),
+            accepting: tokio::spawn(accepting),
             queues: BTreeMap::new(),
         });
         Ok(())
@@ -181,28 +165,13 @@ impl Transport for Tcp {
     }
 
     fn close(&self) {
-        let running = self.running.lock().take();
-        if let Some(Running {
-            stop,
-            thread,
-            queues,
-            ..
-        }) = running
-        {
-            drop(queues);
-            let _ = stop.send(());
-            // A panic of the thread was reported by the panic hook.
-            let _ = thread.join();
+        if let Some(running) = self.running.lock().take() {
+            running.accepting.abort();
         }
     }
 }
 
-async fn accept(
-    listener: &TcpListener,
-    tls: Option<Tls>,
-    inbox: &Inbox,
-    connect_timeout: Duration,
-) {
+async fn accept(listener: TcpListener, tls: Option<Tls>, inbox: Inbox, connect_timeout: Duration) {
     let mut handshakes = VecDeque::new();
     let mut is_failing = false;
     loop {
@@ -301,10 +270,16 @@ impl Sender {
         while let Ok(Some(frame)) = timeout(IDLE_TIMEOUT, queue.recv()).await {
             let sent = async {
                 if connection.is_none() {
-                    connection = Some(timeout(self.connect_timeout, self.connect()).await??);
+                    let stream = timeout(self.connect_timeout, self.connect()).await??;
+                    connection = Some(BufWriter::new(stream));
                 }
                 let stream = connection.as_mut().expect("it was just opened");
-                timeout(SEND_TIMEOUT, send(stream, &frame)).await?
+                timeout(SEND_TIMEOUT, write_frame(stream, &frame)).await??;
+                // Short frames share a packet, such as the heartbeats of all shards.
+                if queue.is_empty() {
+                    timeout(SEND_TIMEOUT, stream.flush()).await??;
+                }
+                Ok(())
             };
             match sent.await {
                 Ok(()) => drop(self.troubles.lock().remove(&self.to)),
@@ -321,7 +296,7 @@ impl Sender {
     }
 
     async fn connect(&self) -> io::Result<Box<dyn Stream>> {
-        let stream = TcpStream::connect(&self.to).await?;
+        let stream = TcpStream::connect(&*resolve(&self.to).await?).await?;
         stream.set_nodelay(true)?;
         // Otherwise TCP's retransmission backoff keeps a machine that has returned unreachable for
         // up to two minutes.
@@ -335,7 +310,8 @@ impl Sender {
             Some(tls) => tls.connect(&self.to, stream).await?,
         };
         stream.write_all(MAGIC).await?;
-        send(&mut stream, self.from.as_bytes()).await?;
+        write_frame(&mut stream, self.from.as_bytes()).await?;
+        stream.flush().await?;
         // A broker that rejects the certificate fails this read.
         let mut magic = [0; MAGIC.len()];
         stream.read_exact(&mut magic).await?;
@@ -349,13 +325,21 @@ impl Sender {
     }
 }
 
-async fn send(stream: &mut impl Stream, frame: &[u8]) -> io::Result<()> {
+/// Looks up a host and port. This takes a thread of its own, because a runtime that ends waits for
+/// its blocking threads, and a name server may take long.
+async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(address) = address.parse() {
+        return Ok(vec![address]);
+    }
+    let (address, (sender, receiver)) = (address.to_owned(), oneshot::channel());
+    std::thread::Builder::new()
+        .name("annals-dns".to_owned())
+        .spawn(move || drop(sender.send(address.to_socket_addrs().map(Vec::from_iter))))?;
+    receiver.await.map_err(io::Error::other)?
+}
+
+async fn write_frame(stream: &mut impl Stream, frame: &[u8]) -> io::Result<()> {
     let len = u32::try_from(frame.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
-    // A short frame goes out as one packet.
-    let (first, rest) = frame.split_at(frame.len().min(1000));
-    stream
-        .write_all(&[&len.to_le_bytes(), first].concat())
-        .await?;
-    stream.write_all(rest).await?;
-    stream.flush().await
+    stream.write_u32_le(len).await?;
+    stream.write_all(frame).await
 }
