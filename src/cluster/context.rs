@@ -16,7 +16,7 @@ use crate::cluster::types::{BrokerInfo, Types};
 use crate::disk::Directory;
 use crate::receipt::Receipt;
 use crate::replication::{CATALOG, Command, Waiting, data_shards};
-use openraft::alias::WatchSenderOf;
+use openraft::alias::{InstantOf, WatchSenderOf};
 use openraft::async_runtime::watch::{WatchReceiver, WatchSender};
 use openraft::type_config::TypeConfigExt;
 use std::collections::BTreeSet;
@@ -85,6 +85,8 @@ pub(crate) struct Context {
     pub(crate) metadata: Arc<Metadata>,
     /// Indexed by the number of the shard.
     proposal_queues: Vec<Arc<ProposalQueue>>,
+    /// The time of the first tick.
+    started_at: InstantOf<Types>,
     /// Becomes true when the node has to stop.
     stop: WatchSenderOf<Types, bool>,
 }
@@ -118,6 +120,7 @@ impl Context {
             broker: broker.downgrade(),
             metadata,
             proposal_queues,
+            started_at: Types::now(),
             stop: Types::watch_channel(false).0,
         })
     }
@@ -170,9 +173,14 @@ impl Context {
         self.stop.send_if_different(true);
     }
 
-    /// Waits for the next round of periodic work, which takes two heartbeats.
+    /// Waits for the next round of periodic work. There is one for each heartbeat.
+    ///
+    /// All tasks get their ticks at the same moments, because waking the thread costs an idle
+    /// broker more than their work does. So the first tick can come at once.
     pub(crate) async fn tick(&self) {
-        Types::sleep(2 * self.options.timing.heartbeat).await;
+        let (now, interval) = (Types::now(), self.options.timing.heartbeat);
+        let since_tick = (now - self.started_at).as_nanos() % interval.as_nanos();
+        Types::sleep_until(now + interval - Duration::from_nanos(since_tick as u64)).await;
     }
 
     pub(crate) fn is_stopped(&self) -> bool {

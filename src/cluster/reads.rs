@@ -32,7 +32,7 @@ use std::time::Duration;
 const FETCH_BYTES_MAX: usize = 1 << 20;
 /// A fetch at the end of a log waits for this many heartbeats. If the leader dies meanwhile, the
 /// reader notices only afterwards.
-const WAIT_HEARTBEATS: u32 = 10;
+const WAIT_HEARTBEATS: u32 = 5;
 
 /// Sends the reads of this broker to the leaders, and answers those that reach it as a leader.
 pub(crate) struct Reads {

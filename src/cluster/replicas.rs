@@ -34,7 +34,7 @@ pub(crate) const OLD: &str = "-old";
 /// are shorter than the default `open_timeout`.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Each replica compares its entries with those of the leader after this many heartbeats.
-const COMPARE_HEARTBEATS: u32 = 100;
+const COMPARE_HEARTBEATS: u32 = 50;
 
 /// Opens, verifies and deletes the replicas on this broker.
 pub(crate) struct Replicas {

@@ -18,7 +18,7 @@ use crate::cluster::raft::{Raft, config, fatal};
 use crate::cluster::rpc::Incoming;
 use crate::cluster::state::{Digest, Session, Snapshot, SnapshotMeta, State};
 use crate::cluster::transport::Lane;
-use crate::cluster::types::{BrokerInfo, ClusterId, LogId, Types, Vote, on_disk};
+use crate::cluster::types::{BrokerInfo, ClusterId, LogId, StoredMembers, Types, Vote, on_disk};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::{Shared, SharedOptions};
 use crate::partition::Partition;
@@ -32,8 +32,8 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{ChangeMembers, RaftMetrics, ReadPolicy};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 
 /// A replica that lags by at most this many entries is in sync. A learner can then become a voter.
 pub(crate) const LAG_MAX: u64 = 100;
@@ -205,7 +205,7 @@ impl Shard {
         raft.is_initialized().await.map_err(fatal)?;
         let is_ready = Arc::<AtomicBool>::default();
         let catch_up = CatchUp::new(context.clone(), number, machine.clone(), is_ready.clone());
-        Ok(Arc::new(Self {
+        let shard = Arc::new(Self {
             number,
             id,
             raft,
@@ -220,7 +220,25 @@ impl Shard {
             incoming_snapshot: IncomingSnapshot::default(),
             checkpoint: Mutex::default(),
             appending_bytes: AtomicUsize::new(0),
-        }))
+        });
+        let heartbeats = Self::send_heartbeats(Arc::downgrade(&shard), context.clone());
+        context.spawn(heartbeats);
+        Ok(shard)
+    }
+
+    /// Sends a heartbeat at each tick while the replica leads. With the timers of openraft, each
+    /// shard would wake this broker and its followers at another moment.
+    async fn send_heartbeats(shard: Weak<Self>, context: Arc<Context>) {
+        loop {
+            context.tick().await;
+            let Some(shard) = shard.upgrade() else {
+                return;
+            };
+            // An error means that Raft has stopped.
+            if shard.raft.is_leader() && shard.raft.trigger().heartbeat().await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Fails if this replica has stopped, for example because a write has failed.
@@ -231,7 +249,7 @@ impl Shard {
                 Err(error.clone())
             }
             Some(error) => Err(fatal(error)),
-            None => self.metrics().running_state.map_err(fatal),
+            None => self.with_metrics(|it| it.running_state.clone().map_err(fatal)),
         }
     }
 
@@ -274,6 +292,9 @@ impl Shard {
 
     /// Whether this replica leads, and most voters have responded to it recently.
     pub(crate) fn has_majority(&self) -> bool {
+        if !self.raft.is_leader() {
+            return false;
+        }
         let metrics = self.metrics();
         let is_heard = |node: &&u64| **node == self.id || self.is_alive(&metrics, **node);
         let mut configs = metrics
@@ -281,8 +302,7 @@ impl Shard {
             .membership()
             .get_joint_config()
             .iter();
-        self.raft.is_leader()
-            && configs.all(|voters| 2 * voters.iter().filter(is_heard).count() > voters.len())
+        configs.all(|voters| 2 * voters.iter().filter(is_heard).count() > voters.len())
     }
 
     /// Whether a node has responded to this leader recently.
@@ -323,16 +343,21 @@ impl Shard {
     }
 
     pub(crate) fn metrics(&self) -> RaftMetrics<Types> {
-        // Return a clone, because openraft blocks while the original is borrowed.
-        self.raft.metrics().borrow_watched().clone()
+        self.with_metrics(Clone::clone)
+    }
+
+    /// Reads the metrics without cloning them. openraft blocks meanwhile, so `read` has to be brief.
+    fn with_metrics<T>(&self, read: impl FnOnce(&RaftMetrics<Types>) -> T) -> T {
+        read(&self.raft.metrics().borrow_watched())
+    }
+
+    /// The latest membership, which may not be committed yet.
+    pub(crate) fn members(&self) -> Arc<StoredMembers> {
+        self.with_metrics(|metrics| metrics.membership_config.clone())
     }
 
     pub(crate) fn is_member(&self) -> bool {
-        self.metrics()
-            .membership_config
-            .membership()
-            .get_node(&self.id)
-            .is_some()
+        self.members().membership().get_node(&self.id).is_some()
     }
 
     /// The address of the leader, if this replica knows it.
@@ -780,7 +805,7 @@ impl Shard {
                 lost.index
             ))
         };
-        let committed = self.raft.metrics().borrow_watched().local_committed;
+        let committed = self.with_metrics(|metrics| metrics.local_committed);
         if find_fault(committed, self.journal.last_log_id()).is_none() {
             return true;
         }
@@ -807,7 +832,7 @@ impl Shard {
         chunk: SnapshotChunk,
     ) -> Result<InstallResponse> {
         let vote = chunk.vote;
-        let own = self.raft.metrics().borrow_watched().vote;
+        let own = self.with_metrics(|metrics| metrics.vote);
         if vote < own {
             // The chunks of a deposed leader must not displace those of the present one.
             return Ok(InstallResponse::Done(own));

@@ -76,9 +76,8 @@ impl Shards {
 
     /// The addresses of the other brokers of the cluster.
     pub(crate) fn addresses(&self) -> Vec<String> {
-        let metrics = self.catalog().metrics();
-        let others = metrics
-            .membership_config
+        let members = self.catalog().members();
+        let others = members
             .membership()
             .nodes()
             .filter(|(node, _)| **node != self.context.id);
@@ -90,9 +89,8 @@ impl Shards {
 
     /// The numbers of all brokers of the cluster.
     pub(crate) fn brokers(&self) -> BTreeSet<u32> {
-        let metrics = self.catalog().metrics();
-        metrics
-            .membership_config
+        let members = self.catalog().members();
+        members
             .membership()
             .nodes()
             .map(|(_, member)| member.number)

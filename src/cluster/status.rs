@@ -1,7 +1,7 @@
 //! Each broker tells all others how it is, so that each can describe the whole cluster.
 //!
 //! The status goes around Raft, because it matters most when there is no leader. Brokers exchange
-//! it every ten heartbeats, and at once when something other than a figure has changed.
+//! it every five heartbeats, and at once when something other than a figure has changed.
 
 use crate::broker::{Leaders, QuorumMember};
 use crate::cluster::context::Context;
@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// A status that has not changed is sent again after this many heartbeats.
-const INTERVAL_HEARTBEATS: u32 = 10;
+const INTERVAL_HEARTBEATS: u32 = 5;
 /// The shortest of this many round trips counts, because a busy processor delays single ones.
 const ROUND_TRIP_COUNT: usize = 5;
 
@@ -342,7 +342,7 @@ impl Statuses {
     /// The addresses of the other brokers whose replica of a shard has proved to be the same as the
     /// leader's.
     pub(crate) fn verified_replicas(&self, shard: u32) -> Vec<String> {
-        let members = self.shards.catalog().metrics().membership_config;
+        let members = self.shards.catalog().members();
         let is_verified = |replica: &ReplicaStatus| replica.is_ready && replica.failure.is_none();
         let heard = self.heard.lock();
         (members.nodes())

@@ -14,8 +14,8 @@ const ROUND_TRIPS: RangeInclusive<Duration> = Duration::from_millis(10)..=Durati
 pub(crate) struct Timing {
     /// The longest time that a request and its response are expected to take.
     pub(crate) round_trip: Duration,
-    /// The interval of a leader's heartbeats. Followers start an election after six to eight
-    /// intervals without one.
+    /// The interval of a leader's heartbeats, and of all other periodic work. Followers start an
+    /// election after 3.5 to 4.5 intervals without a heartbeat.
     pub(crate) heartbeat: Duration,
 }
 
@@ -23,7 +23,7 @@ impl Default for Timing {
     fn default() -> Self {
         Self {
             round_trip: DEFAULT_ROUND_TRIP,
-            heartbeat: DEFAULT_ROUND_TRIP,
+            heartbeat: 2 * DEFAULT_ROUND_TRIP,
         }
     }
 }
@@ -42,7 +42,7 @@ impl Timing {
         }
         Ok(Self {
             round_trip,
-            heartbeat: round_trip,
+            heartbeat: 2 * round_trip,
         })
     }
 

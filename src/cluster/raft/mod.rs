@@ -21,8 +21,12 @@ pub(crate) fn config(heartbeat: Duration) -> Result<Arc<Config>, ConfigError> {
     let config = Config {
         cluster_name: "annals".to_owned(),
         heartbeat_interval: heartbeat,
-        election_timeout_min: 2 * heartbeat,
-        election_timeout_max: 4 * heartbeat,
+        // The heartbeats of all shards are sent together: see `Shard::send_heartbeats`.
+        enable_tick: false,
+        // A follower waits for the leader's lease, which is as long as the maximum, and then for a
+        // random timeout in this range.
+        election_timeout_min: heartbeat * 5 / 4,
+        election_timeout_max: heartbeat * 9 / 4,
         // With pre-votes, a replica that was cut off does not depose the leader when it returns.
         enable_pre_vote: Some(true),
         // A leader that was restarted may know less than the others, so it has to be elected again.

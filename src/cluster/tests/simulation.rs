@@ -216,7 +216,7 @@ struct Pace {
 
 /// One fault after the other.
 const STORM: Pace = Pace {
-    heartbeat: Duration::from_millis(100),
+    heartbeat: Duration::from_millis(200),
     round_trip: Duration::from_millis(100),
     client: 200_000,
     worker: 100_000,
@@ -226,7 +226,7 @@ const STORM: Pace = Pace {
 
 /// Half an hour of a quiet life. There is less to do, so that the test takes no longer.
 const CALM: Pace = Pace {
-    heartbeat: Duration::from_secs(1),
+    heartbeat: Duration::from_secs(2),
     round_trip: Duration::from_millis(100),
     client: 10_000_000,
     worker: 10_000_000,

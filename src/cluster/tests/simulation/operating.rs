@@ -134,7 +134,7 @@ fn all_brokers_can_get_new_addresses_or_swap_them() {
 fn a_cluster_works_with_the_round_trip_that_it_was_told() {
     let round_trip = Duration::from_millis(300);
     let far = Pace {
-        heartbeat: round_trip,
+        heartbeat: 2 * round_trip,
         round_trip,
         ..STORM
     };
