@@ -50,7 +50,7 @@ use crate::log::{Cleanup, Shared, SharedOptions};
 use crate::partition::{Partition, PartitionStats};
 use crate::receipt::Receipt;
 use crate::record::TopicPartition;
-use crate::settings::{Compaction, TopicOptions};
+use crate::settings::{Compaction, TopicDefinition, TopicOptions};
 
 use crate::schedule::{self, Maintenance, Schedule, Work};
 use crate::topic::name::NewNames;
@@ -639,7 +639,7 @@ impl Broker {
     }
 
     fn create_locally(&self, name: &str, id: u128, options: TopicOptions) -> Result<Topic> {
-        let topic = self.create_here(name, id, options, Self::TOPICS_MAX);
+        let topic = self.create_here(name, &TopicDefinition::new(id, options), Self::TOPICS_MAX);
         if topic.is_ok() || self.inner.has_unsure_topic.load(Relaxed) {
             self.update_groups();
         }
@@ -1259,8 +1259,7 @@ impl Broker {
     fn create_here(
         &self,
         name: &str,
-        id: u128,
-        options: TopicOptions,
+        definition: &TopicDefinition,
         topics_max: usize,
     ) -> Result<Topic> {
         self.check_writable()?;
@@ -1307,13 +1306,7 @@ impl Broker {
                 .topics_left
                 .store(Self::TOPICS_MAX.saturating_sub(names.len() + 1), Relaxed);
         }
-        let topic = Topic::create(
-            &*self.inner.directory,
-            name,
-            id,
-            options,
-            &self.inner.shared,
-        );
+        let topic = Topic::create(&*self.inner.directory, name, definition, &self.inner.shared);
         let is_gone = || {
             self.inner
                 .directory
@@ -1437,7 +1430,11 @@ impl Broker {
                 .segment_bytes_max(OFFSETS_SEGMENT_BYTES_MAX)
                 .compaction(compaction);
             let id = self.inner.shared.random.lock().u128(1..);
-            let created = self.create_here(OFFSETS_TOPIC, id, options, usize::MAX);
+            let created = self.create_here(
+                OFFSETS_TOPIC,
+                &TopicDefinition::new(id, options),
+                usize::MAX,
+            );
             topic = match unless(ErrorKind::AlreadyExists, created)? {
                 // Another thread has been faster.
                 None => Some(self.stored_topic(OFFSETS_TOPIC)?),

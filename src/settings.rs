@@ -10,6 +10,7 @@ use crate::Result;
 use crate::error::Reason;
 use crate::receipt::Durability;
 use crate::record::{Compression, TimestampSource};
+use crate::replication::ShardMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::ops::RangeInclusive;
@@ -409,22 +410,59 @@ impl TopicOptions {
             .collect()
     }
 
-    /// The content of the file `topic`. `docs/format.md` describes it.
+    /// The file of a topic with these options, in a cluster with its initial shards.
+    #[cfg(test)]
     pub(crate) fn to_text(self, id: u128) -> String {
+        TopicDefinition::new(id, self).to_text()
+    }
+}
+
+/// All that the file `topic` says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TopicDefinition {
+    pub(crate) id: u128,
+    pub(crate) options: TopicOptions,
+    /// A broker that works alone keeps this for the cluster that it may found.
+    pub(crate) shards: ShardMap,
+}
+
+impl TopicDefinition {
+    pub(crate) fn new(id: u128, options: TopicOptions) -> Self {
+        Self {
+            id,
+            options,
+            shards: ShardMap::default(),
+        }
+    }
+
+    /// The shard that has a partition, if the broker is in a cluster.
+    pub(crate) fn shard_of(&self, partition: u32) -> u32 {
+        self.shards.shard_of(self.id, partition)
+    }
+
+    /// The partitions that belong to a shard.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn partitions_in(&self, shard: u32) -> impl Iterator<Item = u32> {
+        (0..self.options.partitions).filter(move |partition| self.shard_of(*partition) == shard)
+    }
+
+    /// The content of the file `topic`. `docs/format.md` describes it.
+    pub(crate) fn to_text(&self) -> String {
         let stored = StoredTopic {
-            id: format!("{id:032x}"),
-            settings: self.into(),
+            id: format!("{:032x}", self.id),
+            settings: self.options.into(),
+            shard_counts: self.shards.clone(),
         };
         let json = serde_json::to_string_pretty(&stored).expect("numbers and names fit into JSON");
         with_checksum(&format!("{TITLE}{VERSION}\n{json}\n"))
     }
 
-    /// Reads what `to_text` has written. Returns the id as well.
+    /// Reads what `to_text` has written.
     ///
     /// # Errors
     /// - `Corrupt`: the text is damaged.
     /// - `Unsupported`: another version of annals has written it.
-    pub(crate) fn parse(bytes: &[u8]) -> Result<(u128, Self)> {
+    pub(crate) fn parse(bytes: &[u8]) -> Result<Self> {
         let text = str::from_utf8(bytes).unwrap_or_default();
         let (title, rest) = text.split_once('\n').unwrap_or_default();
         let version = title
@@ -450,9 +488,16 @@ impl TopicOptions {
         };
         let stored: StoredTopic = serde_json::from_str(json).map_err(|error| unknown(&error))?;
         let id = u128::from_str_radix(&stored.id, 16).map_err(|error| unknown(&error))?;
-        let options = Self::from(stored.settings);
+        let (options, shards) = (TopicOptions::from(stored.settings), stored.shard_counts);
         options.check().map_err(|error| unknown(&error))?;
-        Ok((id, options))
+        if !shards.is_valid(options.partitions) {
+            return Err(unknown(&"`shard_counts` is out of range"));
+        }
+        Ok(Self {
+            id,
+            options,
+            shards,
+        })
     }
 }
 
@@ -629,6 +674,8 @@ impl Compaction {
 struct StoredTopic {
     id: String,
     settings: FlatOptions,
+    #[serde(default, skip_serializing_if = "ShardMap::is_initial")]
+    shard_counts: ShardMap,
 }
 
 /// All settings side by side, as the file and the console have them.
@@ -797,9 +844,26 @@ mod tests {
             read_level: Durability::Written,
         };
         for options in [TopicOptions::new(), all_set] {
-            let parsed = TopicOptions::parse(options.to_text(u128::MAX).as_bytes());
-            assert_eq!(parsed.unwrap(), (u128::MAX, options));
+            let parsed = TopicDefinition::parse(options.to_text(u128::MAX).as_bytes());
+            assert_eq!(parsed.unwrap(), TopicDefinition::new(u128::MAX, options));
         }
+    }
+
+    #[test]
+    fn the_longest_shard_map_fits_into_the_file() {
+        use crate::replication::SHARD_COUNT_MAX;
+        let count = TopicOptions::PARTITIONS_MAX;
+        let mut topic = TopicDefinition::new(7, TopicOptions::new().partitions(count));
+        let before: Vec<_> = (0..100).map(|it| topic.shard_of(it)).collect();
+        for shard_count in 1..=SHARD_COUNT_MAX {
+            let first = count - 1 - SHARD_COUNT_MAX + shard_count;
+            topic.shards.spread_from(first, shard_count);
+        }
+        assert!((0..100).map(|it| topic.shard_of(it)).eq(before));
+        let text = topic.to_text();
+        // The rest is for the longest settings.
+        assert!(text.len() < 3000, "{text}");
+        assert_eq!(TopicDefinition::parse(text.as_bytes()).unwrap(), topic);
     }
 
     #[test]
@@ -813,7 +877,7 @@ mod tests {
     #[test]
     fn damage_and_later_versions_are_told_apart() {
         let text = TopicOptions::new().to_text(42);
-        let kind = |text: &[u8]| TopicOptions::parse(text).unwrap_err().kind();
+        let kind = |text: &[u8]| TopicDefinition::parse(text).unwrap_err().kind();
         for at in 0..text.len() {
             let mut bytes = text.clone().into_bytes();
             bytes[at] ^= 1;
@@ -831,6 +895,9 @@ mod tests {
             (r#""partitions": 1"#, r#""partitions": 1, "colour": "blue""#),
             (r#""partitions": 1"#, r#""partitions": 4000000"#),
             (r#""producer""#, r#""broker""#),
+            (r#""id""#, r#""shard_counts": {"0": 0}, "id""#),
+            (r#""id""#, r#""shard_counts": {"0": 101}, "id""#),
+            (r#""id""#, r#""shard_counts": {"1": 4}, "id""#),
         ] {
             let later = with_checksum(&body.replace(old, new));
             assert_eq!(kind(later.as_bytes()), ErrorKind::Unsupported, "{new}");

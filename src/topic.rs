@@ -26,7 +26,8 @@ use crate::log::journal::PartitionKey;
 use crate::log::{Cleanup, Log, Shared, belongs_to_annals, follow, is_internal_name};
 use crate::partition::{Partition, Route};
 use crate::record::TopicPartition;
-use crate::settings::TopicOptions;
+use crate::replication::ShardMap;
+use crate::settings::{TopicDefinition, TopicOptions};
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -68,6 +69,8 @@ struct Inner {
     /// Held while the settings change on the disk.
     changing: Mutex<()>,
     options: Mutex<TopicOptions>,
+    /// It changes before `options`, so that it has all partitions.
+    shards: Mutex<ShardMap>,
     partition_count: AtomicU32,
     /// This process has synced the topic's directory, so the settings and the partitions survive a
     /// power cut. A killed process may have changed them without a sync.
@@ -117,23 +120,22 @@ impl Topic {
     pub(crate) fn create(
         parent: &dyn Directory,
         name: &str,
-        id: u128,
-        options: TopicOptions,
+        definition: &TopicDefinition,
         shared: &Arc<Shared>,
     ) -> Result<Self> {
+        let (text, partition_count) = (definition.to_text(), definition.options.partitions);
         if let Some(directory) = shared.with_files(|| find_empty(parent, name, shared))? {
-            let text = options.to_text(id);
             let created =
-                deletion::create_in_place(parent, name, &*directory, &text, options.partitions);
+                deletion::create_in_place(parent, name, &*directory, &text, partition_count);
             // After a failure, this removes what was made. Otherwise it only removes the note.
             let _ = deletion::finish(parent, name);
             return created.and_then(|()| Self::open(parent, name, shared));
         }
-        let unnamed = unnamed(id);
+        let unnamed = unnamed(definition.id);
         let directory = shared.with_files(|| parent.create_directory(&unnamed))?;
         let complete = || {
-            create_partitions(&*directory, 0..options.partitions)?;
-            write_file(&*directory, &options.to_text(id))?;
+            create_partitions(&*directory, 0..partition_count)?;
+            write_file(&*directory, &text)?;
             directory.sync()?;
             parent.rename(&unnamed, name).map_err(|error| match error.kind() {
                 // A topic of this name would have been found.
@@ -165,8 +167,8 @@ impl Topic {
     /// # Errors
     /// `NotFound` if there is no topic of this name.
     pub(crate) fn open(parent: &dyn Directory, name: &str, shared: &Arc<Shared>) -> Result<Self> {
-        let (directory, id, options) = shared.with_files(|| read(parent, name))?;
-        Ok(Self::new(name, id, directory, options, shared))
+        let (directory, definition) = shared.with_files(|| read(parent, name))?;
+        Ok(Self::new(name, definition, directory, shared))
     }
 
     /// Stands in for a topic whose settings file is damaged, so that it can be deleted. `None`: the
@@ -178,13 +180,8 @@ impl Topic {
     ) -> Option<Self> {
         let directory = parent.open_directory(name).ok()?;
         directory.open_read_only(FILE).ok()?;
-        Some(Self::new(
-            name,
-            UNKNOWN_ID,
-            directory,
-            TopicOptions::new(),
-            shared,
-        ))
+        let definition = TopicDefinition::new(UNKNOWN_ID, TopicOptions::new());
+        Some(Self::new(name, definition, directory, shared))
     }
 
     /// A topic of brokers in other processes. It never uses `directory`.
@@ -196,16 +193,19 @@ impl Topic {
         options: TopicOptions,
         shared: &Arc<Shared>,
     ) -> Self {
-        let topic = Self::new(name, id, directory, options, shared);
+        let topic = Self::new(name, TopicDefinition::new(id, options), directory, shared);
         topic.inner.has_synced_names.store(true, Ordering::Release);
         topic
     }
 
     fn new(
         name: &str,
-        id: u128,
+        TopicDefinition {
+            id,
+            options,
+            shards,
+        }: TopicDefinition,
         directory: Arc<dyn Directory>,
-        options: TopicOptions,
         shared: &Arc<Shared>,
     ) -> Self {
         let inner = Inner {
@@ -215,6 +215,7 @@ impl Topic {
             shared: shared.clone(),
             changing: Mutex::default(),
             options: Mutex::new(options),
+            shards: Mutex::new(shards),
             partition_count: AtomicU32::new(options.partitions),
             has_synced_names: AtomicBool::new(false),
             logs: Mutex::default(),
@@ -237,13 +238,41 @@ impl Topic {
                 .shared
                 .with_files(|| read(parent, &self.inner.name)),
         )?;
-        let Some((.., options)) = found.filter(|(_, id, _)| *id == self.inner.id) else {
+        let Some((_, found)) = found.filter(|(_, found)| found.id == self.inner.id) else {
             return Ok(false);
         };
-        if options != self.options() {
-            self.set_options(options);
+        self.extend_shards(&found.shards);
+        if found.options != self.options() {
+            self.set_options(found.options);
         }
         Ok(true)
+    }
+
+    /// What the file of the topic says.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn definition(&self) -> TopicDefinition {
+        self.definition_with(self.options())
+    }
+
+    fn definition_with(&self, options: TopicOptions) -> TopicDefinition {
+        TopicDefinition {
+            id: self.inner.id,
+            options,
+            shards: self.inner.shards.lock().up_to(options.partitions),
+        }
+    }
+
+    /// The shard that has a partition, if the broker is in a cluster.
+    pub(crate) fn shard_of(&self, partition: u32) -> u32 {
+        self.inner.shards.lock().shard_of(self.inner.id, partition)
+    }
+
+    /// Notes the shards of partitions that are about to be added. An earlier map changes nothing.
+    pub(crate) fn extend_shards(&self, shards: &ShardMap) {
+        let mut own = self.inner.shards.lock();
+        if shards.shard_count() > own.shard_count() {
+            own.clone_from(shards);
+        }
     }
 
     /// The name of the topic.
@@ -522,7 +551,7 @@ impl Topic {
             inner.directory.sync()?;
             before_growth(old..new.partitions)?;
         }
-        write_file(&*inner.directory, &new.to_text(inner.id))?;
+        write_file(&*inner.directory, &self.definition_with(new).to_text())?;
         // The new settings apply even if this sync fails, because the next process will find them.
         let synced = inner.directory.sync();
         inner
@@ -662,11 +691,11 @@ impl From<(&Topic, u32)> for TopicPartition {
     }
 }
 
-/// Reads the file `topic`. Returns the directory of the topic, its id and its settings.
+/// Reads the file `topic`. Returns the directory of the topic as well.
 pub(crate) fn read(
     parent: &dyn Directory,
     name: &str,
-) -> Result<(Arc<dyn Directory>, u128, TopicOptions)> {
+) -> Result<(Arc<dyn Directory>, TopicDefinition)> {
     let directory = parent.open_directory(name)?;
     // The file may appear between the read and the listing, if another process has deleted the
     // topic and created it again. That is no damage.
@@ -674,21 +703,20 @@ pub(crate) fn read(
         let has = |file: &str| names.iter().any(|name| name == file);
         has("0") && !has(FILE) && !has(deletion::DELETED_FILE)
     };
-    let (id, options) = match read_file(&*directory) {
+    let definition = match read_file(&*directory) {
         Err(error) if error.kind() == ErrorKind::NotFound && lacks_file(directory.names()?) => {
             bail!(Corrupt, "topic {name} is damaged: {error}");
         }
         settings => settings?,
     };
-    Ok((directory, id, options))
+    Ok((directory, definition))
 }
 
-/// Reads the file `topic`: the id and the settings.
-fn read_file(directory: &dyn Directory) -> Result<(u128, TopicOptions)> {
+fn read_file(directory: &dyn Directory) -> Result<TopicDefinition> {
     let file = directory.open_read_only(FILE)?;
     let mut text = vec![0; file.len()?.min(FILE_LEN_MAX) as usize];
     let len = file.read_at(&mut text, 0)?;
-    TopicOptions::parse(&text[..len])
+    TopicDefinition::parse(&text[..len])
         .map_err(|error| error.at(directory.path().join(FILE).display()))
 }
 
@@ -696,7 +724,7 @@ fn read_file(directory: &dyn Directory) -> Result<(u128, TopicOptions)> {
 fn has_id(directory: &dyn Directory, id: u128) -> Result<bool> {
     match unless(ErrorKind::NotFound, read_file(directory)) {
         Err(error) if error.kind() == ErrorKind::Corrupt => Ok(true),
-        settings => Ok(settings?.is_some_and(|(present, _)| present == id)),
+        settings => Ok(settings?.is_some_and(|present| present.id == id)),
     }
 }
 
@@ -815,7 +843,12 @@ mod tests {
     fn a_log_is_renewed_whenever_the_power_goes() -> Result<()> {
         for changes in 0.. {
             let (disk, name) = (SimDisk::new(changes), "orders");
-            let topic = Topic::create(&*disk.root(), name, 1, TopicOptions::new(), &shared(&disk))?;
+            let topic = Topic::create(
+                &*disk.root(),
+                name,
+                &TopicDefinition::new(1, TopicOptions::new()),
+                &shared(&disk),
+            )?;
             topic
                 .partition(0)?
                 .append([Record::new("an order")])

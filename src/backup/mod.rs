@@ -29,9 +29,9 @@ use crate::group::OFFSETS_TOPIC;
 use crate::log::journal::FileName;
 use crate::log::state::StateFile;
 use crate::record::TopicPartition;
-use crate::replication::shard_of;
+
 use crate::schedule::{self, Maintenance};
-use crate::settings::TopicOptions;
+use crate::settings::{TopicDefinition, TopicOptions};
 use crate::topic::{self, UNNAMED, check_name};
 use crate::topology::{DEFINITIONS_TOPIC, Definition, checkpoints_topic};
 use crate::{Error, ErrorKind, Result};
@@ -175,8 +175,7 @@ struct Backup {
 #[derive(Clone)]
 struct SourceTopic {
     directory: Arc<dyn Directory>,
-    id: u128,
-    options: TopicOptions,
+    definition: TopicDefinition,
 }
 
 impl SourceTopic {
@@ -239,11 +238,13 @@ impl Backup {
                 let mut copy = TopicCopy {
                     directory: topic.directory,
                     directory_name: name.clone(),
-                    old_options: Some(topic.options),
+                    old_options: Some(topic.definition.options),
                     partitions: Vec::new(),
                 };
-                copy.open_partitions(topic.options.partitions)?;
-                backup.copies.insert((name.clone(), topic.id), copy);
+                copy.open_partitions(topic.definition.options.partitions)?;
+                backup
+                    .copies
+                    .insert((name.clone(), topic.definition.id), copy);
             }
         }
         if backup.was_finished {
@@ -297,7 +298,7 @@ impl Backup {
     fn has_topic_in_common(&self) -> Result<bool> {
         for (name, id) in self.copies.keys() {
             let topic = retry(|| find_topic(&*self.source, name))?;
-            if topic.is_some_and(|topic| topic.id == *id) {
+            if topic.is_some_and(|topic| topic.definition.id == *id) {
                 return Ok(true);
             }
         }
@@ -356,8 +357,8 @@ impl Backup {
         }
         for (name, topic) in &self.staged {
             // The staged offsets may not say that the groups read new partitions from the start.
-            let before = partition_counts.get(&(name.clone(), topic.id));
-            if before.is_some_and(|count| *count < topic.options.partitions) {
+            let before = partition_counts.get(&(name.clone(), topic.definition.id));
+            if before.is_some_and(|count| *count < topic.definition.options.partitions) {
                 return Err(changed("partitions were added to a topic"));
             }
         }
@@ -369,7 +370,10 @@ impl Backup {
         let mut counts = BTreeMap::new();
         for name in self.source.names()? {
             if let Some(topic) = find_topic(&*self.source, &name)? {
-                counts.insert((name, topic.id), topic.options.partitions);
+                counts.insert(
+                    (name, topic.definition.id),
+                    topic.definition.options.partitions,
+                );
             }
         }
         Ok(counts)
@@ -377,7 +381,7 @@ impl Backup {
 
     /// The copy of a topic, with at least as many partitions.
     fn copy_of(&mut self, name: &str, topic: &SourceTopic) -> Result<&mut TopicCopy> {
-        let key = (name.to_owned(), topic.id);
+        let key = (name.to_owned(), topic.definition.id);
         if !self.copies.contains_key(&key) {
             let unnamed = format!("{UNNAMED}{}", self.copies.len());
             let copy = TopicCopy {
@@ -389,7 +393,7 @@ impl Backup {
             self.copies.insert(key.clone(), copy);
         }
         let copy = self.copies.get_mut(&key).expect("it was inserted");
-        copy.open_partitions(topic.options.partitions)?;
+        copy.open_partitions(topic.definition.options.partitions)?;
         Ok(copy)
     }
 
@@ -401,7 +405,7 @@ impl Backup {
                 return Ok(());
             };
             let copies = &mut self.copy_of(name, &topic)?.partitions;
-            for (number, copy) in (0..topic.options.partitions).zip(copies) {
+            for (number, copy) in (0..topic.definition.options.partitions).zip(copies) {
                 let staged = retry(|| {
                     let directory = topic.partition(number)?;
                     let state = copy.stage_complete(&directory)?;
@@ -430,11 +434,11 @@ impl Backup {
                 continue;
             };
             let copies = &mut self.copy_of(name, &topic)?.partitions;
-            for (number, copy) in (0..topic.options.partitions).zip(copies) {
+            for (number, copy) in (0..topic.definition.options.partitions).zip(copies) {
                 let id = TopicPartition::from((&**name, number));
                 let directory = topic.partition(number)?;
                 copy.stage_complete(&directory).map_err(|it| it.at(&id))?;
-                partitions.push((id, topic.id, directory));
+                partitions.push((id, topic.definition.id, directory));
             }
             topics.insert(name.clone(), topic);
         }
@@ -520,7 +524,7 @@ impl Backup {
             let Some(topic) = find_topic(&*self.source, &name)? else {
                 continue;
             };
-            for number in 0..topic.options.partitions {
+            for number in 0..topic.definition.options.partitions {
                 let state = StateFile::read(topic.partition(number)?)?.get();
                 if state.has_producers {
                     topics.insert(name);
@@ -576,7 +580,8 @@ impl Backup {
         let partitions = self.copies.values().flat_map(|copy| &copy.partitions);
         report.copied_bytes = partitions.map(|copy| copy.copied_bytes).sum();
 
-        let copy_of = |name: &String, topic: &SourceTopic| &self.copies[&(name.clone(), topic.id)];
+        let copy_of =
+            |name: &String, topic: &SourceTopic| &self.copies[&(name.clone(), topic.definition.id)];
         let kept: BTreeSet<_> = (self.staged.iter())
             .map(|(name, topic)| &copy_of(name, topic).directory_name)
             .collect();
@@ -590,7 +595,9 @@ impl Backup {
         let mut ends = Ends::new();
         for (name, topic) in &self.staged {
             let copy = copy_of(name, topic);
-            let (used, unused) = copy.partitions.split_at(topic.options.partitions as usize);
+            let (used, unused) = copy
+                .partitions
+                .split_at(topic.definition.options.partitions as usize);
             for partition in used {
                 partition.install(self.was_finished && copy.old_options.is_some())?;
                 report.total_bytes += partition.bytes();
@@ -598,8 +605,8 @@ impl Backup {
             for number in used.len()..used.len() + unused.len() {
                 copy.directory.remove_directory(&number.to_string())?;
             }
-            if !self.was_finished || copy.old_options != Some(topic.options) {
-                topic::write_file(&*copy.directory, &topic.options.to_text(topic.id))?;
+            if !self.was_finished || copy.old_options != Some(topic.definition.options) {
+                topic::write_file(&*copy.directory, &topic.definition.to_text())?;
                 copy.directory.sync()?;
             }
             if copy.directory_name != *name {
@@ -608,10 +615,10 @@ impl Backup {
             if name != OFFSETS_TOPIC {
                 report.topic_count += 1;
                 let is_missing = |number: &u32| {
-                    let shard = shard_of(topic.id, *number);
+                    let shard = topic.definition.shard_of(*number);
                     replicas.as_ref().is_some_and(|it| !it.has(shard))
                 };
-                let missing = (0..topic.options.partitions).filter(is_missing);
+                let missing = (0..topic.definition.options.partitions).filter(is_missing);
                 let missing = missing.map(|number| TopicPartition::from((&**name, number)));
                 report.missing_partitions.extend(missing);
             }
@@ -679,16 +686,15 @@ fn find_topic(parent: &dyn Directory, name: &str) -> Result<Option<SourceTopic>>
         return Ok(None);
     }
     let found = unless(ErrorKind::NotFound, topic::read(parent, name))?;
-    Ok(found.map(|(directory, id, options)| SourceTopic {
+    Ok(found.map(|(directory, definition)| SourceTopic {
         directory,
-        id,
-        options,
+        definition,
     }))
 }
 
 /// Fails if a topic was created, deleted or given more partitions since it was found.
 fn ensure_unchanged(parent: &dyn Directory, name: &str, known: Option<&SourceTopic>) -> Result<()> {
-    let facts = |topic: &SourceTopic| (topic.id, topic.options.partitions);
+    let facts = |topic: &SourceTopic| (topic.definition.id, topic.definition.options.partitions);
     if find_topic(parent, name)?.as_ref().map(facts) != known.map(facts) {
         return Err(changed("a topic was created, deleted or changed"));
     }

@@ -7,7 +7,7 @@ use super::transactions::{OwnTransactions, TransactionBackend};
 use crate::Result;
 use crate::group::GroupDescription;
 use crate::partition::Partition;
-use crate::replication::shard_of;
+
 use crate::settings::TopicOptions;
 use crate::topic::{PartitionSource, Topic};
 use std::collections::BTreeMap;
@@ -121,6 +121,8 @@ pub(crate) struct Leaders {
     /// By number: the `host:port` of each broker that serves Kafka's clients. Empty if the broker
     /// works alone.
     pub(crate) client_addresses: BTreeMap<u32, String>,
+    /// By number: the rack of each broker that has one.
+    pub(crate) racks: BTreeMap<u32, String>,
     /// The broker that leads the catalog, if one is known.
     pub(crate) controller: Option<u32>,
     /// Counts the leaders of the catalog.
@@ -178,7 +180,7 @@ impl Leaders {
     }
 
     #[allow(dead_code, reason = "only servers use it")]
-    pub(crate) fn of(&self, topic_id: u128, partition: u32) -> Leadership {
+    pub(crate) fn of(&self, topic: &Topic, partition: u32) -> Leadership {
         if self.cluster_id.is_none() {
             return Leadership {
                 leader: Some(Self::ALONE),
@@ -187,7 +189,7 @@ impl Leaders {
                 in_sync: vec![Self::ALONE],
             };
         }
-        let shard = self.shards.get(&shard_of(topic_id, partition));
+        let shard = self.shards.get(&topic.shard_of(partition));
         shard.cloned().unwrap_or_default()
     }
 }

@@ -100,7 +100,7 @@ fn find_partition(
     let name = &*key.id.topic;
     check_name(name)?;
     match topic::read(parent, name) {
-        Ok((directory, id, _)) if id == key.topic_id => {
+        Ok((directory, topic)) if topic.id == key.topic_id => {
             let number = key.id.partition.to_string();
             directory.open_directory(&number).map(Some)
         }

@@ -3,7 +3,7 @@
 use super::*;
 #[cfg(feature = "cluster")]
 use crate::log::{Log, shared::SpaceAdvice};
-use crate::replication::shard_of;
+
 #[cfg(feature = "cluster")]
 use crate::replication::{Replication, diverged};
 use std::fmt;
@@ -55,7 +55,7 @@ impl PartitionSource for ViewedCluster {
     fn open(&self, topic: &Topic, partition: u32) -> Result<Partition> {
         let shard = self
             .0
-            .open_directory(&shard_of(topic.id(), partition).to_string());
+            .open_directory(&topic.shard_of(partition).to_string());
         if unless(ErrorKind::NotFound, shard)?.is_none() {
             bail!(
                 Unavailable,
@@ -214,11 +214,12 @@ impl Broker {
         ))
     }
 
-    pub(crate) fn apply_creation(&self, name: &str, id: u128, options: TopicOptions) -> Result<()> {
+    pub(crate) fn apply_creation(&self, name: &str, definition: &TopicDefinition) -> Result<()> {
         // All brokers have agreed on it.
-        match self.create_here(name, id, options, usize::MAX) {
+        match self.create_here(name, definition, usize::MAX) {
             Err(error)
-                if error.kind() == ErrorKind::AlreadyExists && self.topic(name)?.id() == id => {}
+                if error.kind() == ErrorKind::AlreadyExists
+                    && self.topic(name)?.id() == definition.id => {}
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 return Err(diverged(format_args!("it has another topic {name}")));
             }
@@ -227,8 +228,9 @@ impl Broker {
         Ok(())
     }
 
-    pub(crate) fn apply_alteration(&self, name: &str, options: TopicOptions) -> Result<()> {
-        let topic = self.topic(name)?;
+    pub(crate) fn apply_alteration(&self, name: &str, definition: &TopicDefinition) -> Result<()> {
+        let (topic, options) = (self.topic(name)?, definition.options);
+        topic.extend_shards(&definition.shards);
         // If this comes again, the topic may have more partitions already.
         let options = options.partitions(options.partitions.max(topic.partition_count()));
         if options != topic.options() {

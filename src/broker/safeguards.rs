@@ -26,7 +26,7 @@ impl topology::Topics for Broker {
     fn ensure_internal(&self, name: &str, options: TopicOptions) -> Result<Topic> {
         let id = self.inner.shared.random.lock().u128(1..);
         let created = if !self.is_replicated() {
-            self.create_here(name, id, options, usize::MAX)
+            self.create_here(name, &TopicDefinition::new(id, options), usize::MAX)
         } else if let Some(topic) = unless(ErrorKind::NotFound, self.topic(name))? {
             Ok(topic)
         } else {

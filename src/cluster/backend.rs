@@ -12,10 +12,8 @@ use crate::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets};
 use crate::partition::{AtEnd, Condition, Partition, Route};
 use crate::receipt::Receipt;
 use crate::record::{BatchProducer, SealedBatch};
-use crate::replication::{
-    CATALOG, Command, Done, Replication, Waiting, data_shards, shard_for, shard_of,
-};
-use crate::settings::TopicOptions;
+use crate::replication::{CATALOG, Command, Done, Replication, Waiting};
+use crate::settings::{TopicDefinition, TopicOptions};
 use crate::topic::{PartitionSource, Topic, WeakTopic};
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock, Weak};
@@ -84,6 +82,15 @@ impl Handle {
         })
     }
 
+    /// Spreads the partitions from `first` on, which are new, over all shards of the cluster.
+    fn spread_partitions(&self, topic: &mut TopicDefinition, first: u32) -> Result<()> {
+        let placement = node(&self.node)?.context.metadata.placement();
+        if first < topic.options.partitions {
+            topic.shards.spread_from(first, placement.shard_count());
+        }
+        Ok(())
+    }
+
     /// Submits a command, and blocks until this broker has applied it.
     fn apply(&self, command: Command) -> Result<()> {
         receipt_of(|done| self.submit(command, done)).wait()
@@ -92,13 +99,11 @@ impl Handle {
 
 impl Replication for Handle {
     fn submit(&self, command: Command, done: Arc<dyn Done>) -> Result<()> {
-        submit(&*node(&self.node)?, command, done)
+        node(&self.node)?
+            .context
+            .proposals(CATALOG)
+            .submit(command, done)
     }
-}
-
-fn submit(node: &Node, command: Command, done: Arc<dyn Done>) -> Result<()> {
-    let proposals = node.context.proposals(shard_for(&command));
-    proposals.submit(command, done)
 }
 
 /// The receipt for the command that `submit` sends.
@@ -118,7 +123,7 @@ impl PartitionSource for Handle {
             topic: weak,
             topic_id: topic.id(),
             partition,
-            shard: shard_of(topic.id(), partition),
+            shard: topic.shard_of(partition),
         };
         topic.routed_partition(partition, |weak| Arc::new(route(weak)))
     }
@@ -134,19 +139,26 @@ impl Backend for Handle {
     ) -> Result<Topic> {
         // Once the brokers have agreed on a topic, each of them stops if it cannot create it.
         broker.ensure_no_foreign_file(name)?;
+        let mut topic = TopicDefinition::new(id, options);
+        self.spread_partitions(&mut topic, 0)?;
         self.apply(Command::CreateTopic {
             name: name.into(),
-            settings: options.to_text(id),
+            settings: topic.to_text(),
         })?;
         broker.topic(name)
     }
 
     fn alter_topic(&self, _: &Broker, topic: &Topic, change: Alteration<'_>) -> Result<()> {
-        let (seen, id) = (topic.options(), topic.id());
+        let seen = topic.definition();
+        let mut new = TopicDefinition {
+            options: change(seen.options)?,
+            ..seen.clone()
+        };
+        self.spread_partitions(&mut new, seen.options.partitions)?;
         self.apply(Command::AlterTopic {
             name: topic.name().into(),
-            seen: seen.to_text(id),
-            settings: change(seen)?.to_text(id),
+            seen: seen.to_text(),
+            settings: new.to_text(),
         })
     }
 
@@ -162,7 +174,12 @@ impl Backend for Handle {
         let node = node(&self.node)?;
         // No topic has the id 0, so this command changes nothing.
         let in_data_shard = |shard| (shard, Command::ForgetTopic { topic_id: 0 });
-        let barriers = data_shards().map(in_data_shard);
+        let barriers = node
+            .context
+            .metadata
+            .placement()
+            .data_shards()
+            .map(in_data_shard);
         let barriers = barriers.chain([(CATALOG, coordinator::Command::Barrier.into())]);
         let receipts: Vec<_> = barriers
             .map(|(shard, command)| {
@@ -188,9 +205,8 @@ impl Backend for Handle {
     #[cfg(feature = "kafka")]
     fn advertise(&self, address: Option<String>) -> Receipt<()> {
         receipt_of(|done| {
-            let node = node(&self.node)?;
-            let broker = node.context.options.member.number;
-            submit(&node, Command::Advertise { broker, address }, done)
+            let broker = node(&self.node)?.context.options.member.number;
+            self.submit(Command::Advertise { broker, address }, done)
         })
     }
 
@@ -247,7 +263,7 @@ impl ShardRoute {
         if node.context.metadata.is_deleted(self.topic_id) {
             bail!(NotFound, "the topic was deleted");
         }
-        submit(&node, command, done)
+        node.context.proposals(self.shard).submit(command, done)
     }
 
     fn read<T: Clone + for<'a> From<&'a ReadResponse>>(&self, query: Query) -> Receipt<T> {
@@ -257,7 +273,7 @@ impl ShardRoute {
             query,
         };
         match node(&self.node) {
-            Ok(node) => node.reads.begin(request),
+            Ok(node) => node.reads.begin(self.shard, request),
             Err(error) => Receipt::done(Err(error)),
         }
     }

@@ -15,7 +15,7 @@ use crate::cluster::transport::Transport;
 use crate::cluster::types::{BrokerInfo, Types};
 use crate::disk::Directory;
 use crate::receipt::Receipt;
-use crate::replication::{CATALOG, Command, Waiting, data_shards};
+use crate::replication::{CATALOG, Command, SHARD_COUNT_MAX, Waiting};
 use openraft::alias::{InstantOf, WatchSenderOf};
 use openraft::async_runtime::watch::{WatchReceiver, WatchSender};
 use openraft::type_config::TypeConfigExt;
@@ -56,6 +56,7 @@ pub(crate) struct NodeOptions {
     pub(crate) member: BrokerInfo,
     /// A new broker joins only a cluster with this name.
     pub(crate) cluster_name: Option<String>,
+    pub(crate) rack: Option<String>,
     pub(crate) transport: Arc<dyn Transport>,
     /// The addresses of the other brokers, as far as they are known.
     pub(crate) peers: BTreeSet<String>,
@@ -83,7 +84,7 @@ pub(crate) struct Context {
     pub(crate) tasks: Arc<Tasks>,
     pub(crate) broker: WeakBroker,
     pub(crate) metadata: Arc<Metadata>,
-    /// Indexed by the number of the shard.
+    /// Indexed by the number of the shard. Shards that may be added later have theirs already.
     proposal_queues: Vec<Arc<ProposalQueue>>,
     /// The time of the first tick.
     started_at: InstantOf<Types>,
@@ -103,7 +104,7 @@ impl Context {
         let number = options.member.number;
         let first_request = broker.fork_random().u64(..);
         let metadata = Arc::new(Metadata::default());
-        let proposal_queues: Vec<_> = (CATALOG..=*data_shards().end())
+        let proposal_queues: Vec<_> = (CATALOG..=SHARD_COUNT_MAX)
             .map(|_| ProposalQueue::new(id, session, metadata.clone()))
             .collect();
         let transport = options.transport.clone();
@@ -114,7 +115,7 @@ impl Context {
             rpc: Rpc::start(transport, Some(number), first_request, options.timing)?,
             addresses: Arc::default(),
             space: SpaceWatch::new(options.reserved_bytes),
-            damage: DamageList::new(number),
+            damage: DamageList::new(number, metadata.clone()),
             tasks: Arc::new(Tasks::new(number)),
             options,
             broker: broker.downgrade(),
@@ -151,8 +152,16 @@ impl Context {
         &self.proposal_queues[shard as usize]
     }
 
+    /// The queues of the catalog, and of the data shards that this broker knows of.
     pub(crate) fn proposal_queues(&self) -> &[Arc<ProposalQueue>] {
-        &self.proposal_queues
+        &self.proposal_queues[..=self.metadata.placement().shard_count() as usize]
+    }
+
+    /// Fails all pending commands, and refuses new ones.
+    pub(crate) fn close_proposals(&self, reason: &crate::Error) {
+        for proposals in &self.proposal_queues {
+            proposals.close(reason.clone());
+        }
     }
 
     /// Submits a command to the catalog, and waits until it is applied.

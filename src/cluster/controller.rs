@@ -1,10 +1,14 @@
 //! Administration and periodic work: adding and removing brokers, placing replicas, expiring group
 //! members and offsets, and enforcing retention. The leader of each shard makes these decisions.
 
+use crate::cluster::balance::{Balancer, REPLICATION_FACTOR, compare_sharing, shard_count_for};
 use crate::cluster::codec::Mirrored;
 use crate::cluster::context::{Context, MAINTENANCE_INTERVAL};
-use crate::cluster::description::{ClusterDescription, ReplicaState, ShardDescription};
+use crate::cluster::description::{
+    BrokerDescription, ClusterDescription, ReplicaState, ShardDescription,
+};
 use crate::cluster::message::Request;
+use crate::cluster::metadata::Placement;
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::router::Router;
 use crate::cluster::shard::Shard;
@@ -13,20 +17,17 @@ use crate::cluster::state::shard::PartitionState;
 use crate::cluster::status::Statuses;
 use crate::cluster::tombstones::purge_tombstones;
 use crate::cluster::transport::Lane;
-use crate::cluster::types::{BrokerInfo, Types, on_disk};
+use crate::cluster::types::{BrokerInfo, GROWTH_LEVEL, Types, on_disk};
 use crate::coordinator::{self, SessionTimers, TransactionTimers};
-use crate::replication::{CATALOG, Command, Detached};
+use crate::replication::{CATALOG, Command, Detached, SHARD_COUNT_MAX};
 use crate::{Error, ErrorKind, Result};
 use openraft::ChangeMembers;
 use openraft::alias::InstantOf;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
-
-/// The number of brokers that have a replica of each data shard.
-const REPLICATION_FACTOR: usize = 3;
 
 /// The longest time between two updates of the age of idle groups.
 const AGE_INTERVAL: Duration = Duration::from_secs(3600);
@@ -60,6 +61,8 @@ pub(crate) struct Controller {
     /// The broker that this leader of the catalog is removing, and when it was last asked to. It
     /// gets no replicas. If the caller gives up, the entry expires and the replicas move back.
     leaving: Mutex<Option<(u32, InstantOf<Types>)>>,
+    /// The last placement that was balanced, and the brokers at that time.
+    balanced: Mutex<Option<(Weak<Placement>, BTreeSet<u32>)>>,
 }
 
 impl Controller {
@@ -75,6 +78,7 @@ impl Controller {
             router,
             statuses,
             leaving: Mutex::default(),
+            balanced: Mutex::default(),
         }
     }
 
@@ -146,8 +150,8 @@ impl Controller {
 
     /// Moves the replica of a shard from one broker to another.
     pub(crate) async fn move_replica(&self, shard: u32, source: u32, target: u32) -> Result<()> {
-        let placement = self.context.metadata.placement().brokers;
-        let Some(seen) = placement.get(&shard) else {
+        let placement = self.context.metadata.placement();
+        let Some(seen) = placement.brokers.get(&shard) else {
             bail!(NotFound, "there is no shard {shard}");
         };
         let invalid = if !seen.contains(&source) {
@@ -156,6 +160,8 @@ impl Controller {
             format!("broker {target} has a replica of shard {shard} already")
         } else if !self.shards.brokers().contains(&target) {
             format!("the cluster has no broker {target}")
+        } else if compare_sharing(&placement.racks, seen, source, target).is_gt() {
+            format!("shard {shard} has a replica in the rack of broker {target} already")
         } else {
             let brokers = seen
                 .iter()
@@ -173,6 +179,89 @@ impl Controller {
                 .await;
         };
         Err(Error::new(ErrorKind::InvalidInput, invalid))
+    }
+
+    /// Adds shards until the cluster has `count` of them.
+    pub(crate) async fn grow(&self, count: u32) -> Result<()> {
+        // The catalog of this broker may be behind.
+        self.context
+            .submit(coordinator::Command::Barrier.into())
+            .await?;
+        let present = self.context.metadata.placement().shard_count();
+        if !(present..=SHARD_COUNT_MAX).contains(&count) {
+            bail!(
+                InvalidInput,
+                "the cluster has {present} shards, and cannot get {count}: none can be taken \
+                 away, and the limit is {SHARD_COUNT_MAX}"
+            );
+        }
+        self.add_shards(count, &self.statuses.describe().await)
+            .await
+    }
+
+    /// Adds shards until there are at least `count`, on brokers that are alive.
+    async fn add_shards(&self, count: u32, cluster: &ClusterDescription) -> Result<()> {
+        let placement = self.context.metadata.placement();
+        let (seen, catalog) = (placement.shard_count(), self.shards.catalog().metrics());
+        if count <= seen {
+            return Ok(());
+        }
+        // A new shard has as many voters as the catalog, up to three.
+        let voter_count = catalog.membership_config.voter_ids().count();
+        let needed = voter_count.min(REPLICATION_FACTOR);
+        let is_usable = |broker: &&BrokerDescription| {
+            broker.is_alive && (broker.has_vote || needed == REPLICATION_FACTOR)
+        };
+        let usable = cluster.brokers.iter().filter(is_usable);
+        let usable: BTreeSet<_> = usable.map(|broker| broker.number).collect();
+        let nodes = catalog.membership_config.nodes();
+        let nodes: BTreeMap<_, _> = nodes.map(|(node, it)| (it.number, *node)).collect();
+        // A number is there twice while its broker is being replaced.
+        let is_settled = nodes.len() == catalog.membership_config.nodes().count()
+            && usable.iter().all(|number| nodes.contains_key(number));
+        if usable.len() < needed || !is_settled {
+            bail!(
+                Unavailable,
+                "new shards need {needed} brokers that respond, and none that is being replaced"
+            );
+        }
+        let mut present = placement.brokers.clone();
+        present.extend((seen + 1..=count).map(|shard| (shard, BTreeSet::new())));
+        let balancer = Balancer {
+            brokers: &usable,
+            racks: &placement.racks,
+            weights: &BTreeMap::new(),
+        };
+        let added = balancer.fill(&present).split_off(&(seen + 1));
+        let founders = added
+            .values()
+            .map(|it| it.iter().map(|it| nodes[it]).collect());
+        let founders = founders.collect();
+        self.context
+            .submit(Command::AddShards { seen, founders })
+            .await
+    }
+
+    /// Lets the founder add the shards that its peers will need, and those that its topics had in an
+    /// earlier cluster. This comes before any broker opens, so that the first topics use them all.
+    /// Returns `false` if it has to be repeated.
+    pub(crate) async fn add_first_shards(&self) -> bool {
+        let (metadata, options) = (&self.context.metadata, &self.context.options);
+        let others = options
+            .peers
+            .iter()
+            .filter(|it| **it != options.member.address);
+        let count = shard_count_for(others.count() + 1).max(metadata.used_shard_count());
+        let placement = metadata.placement();
+        let seen = placement.shard_count();
+        if count <= seen || placement.level < GROWTH_LEVEL {
+            return true;
+        }
+        let founders = vec![BTreeSet::from([self.context.id]); (count - seen) as usize];
+        self.context
+            .submit(Command::AddShards { seen, founders })
+            .await
+            .is_ok()
     }
 
     /// Removes a broker from the cluster, and returns when no shard needs it any more.
@@ -547,17 +636,31 @@ impl Controller {
         Ok(())
     }
 
-    /// Updates the placement, so that the replicas are spread evenly over the brokers.
+    /// Adds the shards that the brokers need, and spreads the replicas evenly over the brokers.
     async fn place_shards(&self) -> Result<()> {
-        let placement = self.context.metadata.placement().brokers;
-        let mut staying = self.shards.brokers();
+        let (metadata, mut staying) = (&self.context.metadata, self.shards.brokers());
+        let placement = metadata.placement();
         if let Some(leaving) = self.leaving_broker()
             && staying.len() > 1
         {
             staying.remove(&leaving);
         }
-        for (shard, brokers) in spread(&placement, &staying) {
-            let seen = placement[&shard].clone();
+        let inputs = (Arc::downgrade(&placement), staying);
+        let (last, staying) = (&self.balanced, &inputs.1);
+        if last
+            .lock()
+            .as_ref()
+            .is_some_and(|it| it.0.ptr_eq(&inputs.0) && it.1 == inputs.1)
+        {
+            return Ok(());
+        }
+        let balancer = Balancer {
+            brokers: staying,
+            racks: &placement.racks,
+            weights: &metadata.shard_weights(),
+        };
+        for (shard, brokers) in balancer.spread(&placement.brokers) {
+            let seen = placement.brokers[&shard].clone();
             if seen != brokers {
                 self.context
                     .submit(Command::Place {
@@ -568,6 +671,13 @@ impl Controller {
                     .await?;
             }
         }
+        // The founder may still add shards of its own, until it has placed the initial ones.
+        let is_founded = placement.brokers.len() == placement.data_shards().count();
+        if is_founded && placement.level >= GROWTH_LEVEL {
+            let count = shard_count_for(staying.len());
+            self.add_shards(count, &self.statuses.latest()).await?;
+        }
+        *last.lock() = Some(inputs);
         Ok(())
     }
 
@@ -645,97 +755,5 @@ where
         }
         is_repeated = true;
         Types::sleep(REMOVAL_PAUSE).await;
-    }
-}
-
-/// By shard: the numbers of the brokers that have a replica.
-type ReplicaSets = BTreeMap<u32, BTreeSet<u32>>;
-
-/// Decides the placement of all shards. A replica moves only if its broker is gone, or has at least
-/// two replicas more than another broker.
-fn spread(present: &ReplicaSets, brokers: &BTreeSet<u32>) -> ReplicaSets {
-    let mut replicas: ReplicaSets = present
-        .iter()
-        .map(|(shard, replicas)| (*shard, replicas & brokers))
-        .collect();
-    let count = REPLICATION_FACTOR.min(brokers.len());
-    loop {
-        let load = |broker: &u32| {
-            replicas
-                .values()
-                .filter(|replicas| replicas.contains(broker))
-                .count()
-        };
-        let lacking = replicas.iter().find(|(_, replicas)| replicas.len() < count);
-        let (shard, from, to) = if let Some((shard, replicas)) = lacking {
-            (
-                *shard,
-                None,
-                brokers
-                    .difference(replicas)
-                    .min_by_key(|broker| load(broker)),
-            )
-        } else {
-            let (from, to) = (
-                brokers.iter().max_by_key(|broker| load(broker)),
-                brokers.iter().min_by_key(|broker| load(broker)),
-            );
-            let is_uneven = from.map_or(0, load) > to.map_or(0, load) + 1;
-            let can_move = |replicas: &BTreeSet<u32>| {
-                from.is_some_and(|from| replicas.contains(from))
-                    && to.is_some_and(|to| !replicas.contains(to))
-            };
-            match replicas
-                .iter()
-                .find(|(_, replicas)| is_uneven && can_move(replicas))
-            {
-                Some((shard, _)) => (*shard, from, to),
-                None => return replicas,
-            }
-        };
-        let (from, to) = (from.copied(), to.copied());
-        let replicas = replicas.entry(shard).or_default();
-        if let Some(from) = from {
-            replicas.remove(&from);
-        }
-        replicas.extend(to);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn replicas_are_spread_and_seldom_move() {
-        let brokers = |numbers: &[u32]| numbers.iter().copied().collect::<BTreeSet<u32>>();
-        let alone: ReplicaSets = (1..=3).map(|shard| (shard, brokers(&[1]))).collect();
-        assert_eq!(spread(&alone, &brokers(&[1])), alone);
-        let three = spread(&alone, &brokers(&[1, 2, 3]));
-        assert!(
-            three
-                .values()
-                .all(|replicas| *replicas == brokers(&[1, 2, 3]))
-        );
-        assert_eq!(
-            spread(&three, &brokers(&[1, 2, 3, 4]))
-                .values()
-                .filter(|replicas| replicas.contains(&4))
-                .count(),
-            2
-        );
-        let five = spread(&three, &brokers(&[1, 2, 3, 4, 5]));
-        for broker in 1..=5 {
-            let load = five
-                .values()
-                .filter(|replicas| replicas.contains(&broker))
-                .count();
-            assert!((1..=2).contains(&load), "{five:?}");
-        }
-        assert_eq!(spread(&five, &brokers(&[1, 2, 3, 4, 5])), five);
-        // The replicas of a removed broker move to the others, and no other replica moves.
-        let four = spread(&five, &brokers(&[2, 3, 4, 5]));
-        assert!(four.iter().all(|(shard, replicas)| replicas.len() == 3
-            && replicas.is_superset(&(&five[shard] - &brokers(&[1])))));
     }
 }

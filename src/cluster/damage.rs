@@ -1,23 +1,26 @@
 //! The partitions in which this broker has found damage, until they are repaired.
 
 use crate::Error;
+use crate::cluster::metadata::Metadata;
 use crate::cluster::replica_log::PartitionKey;
-use crate::replication::shard_of;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The damaged partitions of this broker. The list is not stored: after a restart, a reader or the
 /// periodic scan finds the damage again.
 pub(crate) struct DamageList {
     broker: u32,
+    metadata: Arc<Metadata>,
     /// The offset before which each partition is known to be intact.
     partitions: Mutex<BTreeMap<PartitionKey, u64>>,
 }
 
 impl DamageList {
-    pub(crate) fn new(broker: u32) -> Self {
+    pub(crate) fn new(broker: u32, metadata: Arc<Metadata>) -> Self {
         Self {
             broker,
+            metadata,
             partitions: Mutex::default(),
         }
     }
@@ -30,7 +33,7 @@ impl DamageList {
         }
         partitions.insert(key, 0);
         drop(partitions);
-        let (broker, shard) = (self.broker, shard_of(key.0, key.1));
+        let (broker, shard) = (self.broker, self.metadata.shard_of(key));
         tracing::warn!(broker, shard, %error, "a partition is damaged, and will be repaired");
     }
 

@@ -136,6 +136,13 @@ pub struct BrokerDescription {
     pub number: u32,
     /// The address at which the other brokers reach this broker.
     pub address: String,
+    /// The [rack](super::Cluster::rack) of the broker, if it has one.
+    pub rack: Option<String>,
+    /// The highest [level](ClusterDescription::level) that the version of this broker supports.
+    ///
+    /// It is 0 if the broker that was asked is too old to tell.
+    #[serde(default)]
+    pub level: u32,
     /// Whether the broker decides about topics and groups at this moment.
     ///
     /// It is `false` for all brokers while they elect a leader.

@@ -26,7 +26,7 @@ use crate::receipt::Durability;
 use crate::record::{
     BatchRef, FRAME_LEN, Marker, Outcome, Revision, SealedBatch, Timestamp, TopicPartition, place,
 };
-use crate::replication::{CATALOG, Command, shard_of};
+use crate::replication::{CATALOG, Command};
 use crate::schedule::Maintenance;
 use crate::topic::{Topic, UNNAMED};
 use crate::{Error, ErrorKind, Result};
@@ -197,7 +197,7 @@ fn recover(
             let last = unless(ErrorKind::Corrupt, last)?.and_then(|offsets| offsets.found);
             partitions.push(DetachedPartition {
                 partition: log.id.clone(),
-                has_replica: shards.contains(&shard_of(topic.id(), number)),
+                has_replica: shards.contains(&topic.shard_of(number)),
                 log_end_offset: log.bounds.end(),
                 last_timestamp: last.map(|(_, millis)| Timestamp::from_millis(millis)),
                 aborted_count,
@@ -255,19 +255,15 @@ fn replay_catalog(broker: &Broker, cluster: &Arc<dyn Directory>) -> Result<Catal
     install().map_err(|error| error.attach(InShard(CATALOG)))?;
     CatalogCopy::read_with(cluster, &mut |command, _, _| match command {
         Command::CreateTopic { name, settings } => {
-            let (id, options) = parse_settings(settings)?;
+            let topic = parse_settings(settings)?;
             // After an interrupted attempt, a later topic with this name may be there already. The
             // replay then finds the deletion of this one.
-            unless(
-                ErrorKind::Diverged,
-                broker.apply_creation(name, id, options),
-            )
-            .map(drop)
+            unless(ErrorKind::Diverged, broker.apply_creation(name, &topic)).map(drop)
         }
         Command::AlterTopic { name, settings, .. } => {
-            let (id, options) = parse_settings(settings)?;
+            let new = parse_settings(settings)?;
             match unless(ErrorKind::NotFound, broker.topic(name))? {
-                Some(topic) if topic.id() == id => broker.apply_alteration(name, options),
+                Some(topic) if topic.id() == new.id => broker.apply_alteration(name, &new),
                 _ => Ok(()),
             }
         }
@@ -312,9 +308,10 @@ impl<'a> Logs<'a> {
         };
         if partition >= topic.partition_count() {
             // The shard has records for a partition that was added after the end of this catalog.
-            let options = topic.options().partitions(partition.saturating_add(1));
-            options.check()?;
-            self.broker.apply_alteration(topic.name(), options)?;
+            let mut grown = topic.definition();
+            grown.options.partitions = partition.saturating_add(1);
+            grown.options.check()?;
+            self.broker.apply_alteration(topic.name(), &grown)?;
         }
         topic.log(partition).map(|log| Some(ReplicaLog(log)))
     }
@@ -385,7 +382,7 @@ impl<'a> Logs<'a> {
                     continue;
                 };
                 for number in 0..found.partition_count() {
-                    if shard_of(topic.id(), number) == shard {
+                    if found.shard_of(number) == shard {
                         self.find(topic.id(), number)?;
                         copy_log(&ReplicaLog(found.log(number)?), topic, number)?;
                     }

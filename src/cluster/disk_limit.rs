@@ -12,7 +12,7 @@ use crate::cluster::status::Statuses;
 use crate::cluster::types::on_disk;
 use crate::log::{Log, shared::SpaceAdvice};
 use crate::receipt::Receipt;
-use crate::replication::{CATALOG, Command, Waiting, shard_for, shard_of};
+use crate::replication::{CATALOG, Command, Waiting};
 use std::sync::Arc;
 
 /// Runs until the node stops.
@@ -39,36 +39,38 @@ pub(crate) async fn enforce_disk_limit(
 async fn free_space(context: &Arc<Context>, shards: &Arc<Shards>) -> Result<bool> {
     loop {
         let (own, shards) = (context.clone(), shards.clone());
-        let command = match on_disk(move || advise(&own, &shards)).await? {
+        let (shard, command) = match on_disk(move || advise(&own, &shards)).await? {
             SpaceAdvice::Fits => return Ok(false),
             SpaceAdvice::Full => return Ok(true),
             SpaceAdvice::Delete {
-                owner,
+                owner: (topic_id, shard),
                 partition,
                 before,
-            } => Command::DeleteRecords {
-                topic_id: owner,
-                partition,
-                before,
-            },
+            } => (
+                shard,
+                Command::DeleteRecords {
+                    topic_id,
+                    partition,
+                    before,
+                },
+            ),
         };
         let waiting = Arc::<Waiting>::default();
-        let proposals = context.proposals(shard_for(&command));
-        proposals.submit(command, waiting.clone())?;
+        context.proposals(shard).submit(command, waiting.clone())?;
         // It is done when this broker has deleted the file.
         Receipt::<()>::pending(waiting, 0).await?;
     }
 }
 
-/// Measures the partitions. The owner of a segment is the id of its topic.
-fn advise(context: &Context, shards: &Shards) -> Result<SpaceAdvice<u128>> {
+/// Measures the partitions. The owner of a segment is the id of its topic, and its shard.
+fn advise(context: &Context, shards: &Shards) -> Result<SpaceAdvice<(u128, u32)>> {
     let broker = context.broker.upgrade()?;
     // A replica that is catching up would not see its deletion applied.
-    let topic_id = |log: &Arc<Log>| {
+    let owner = |log: &Arc<Log>| {
         let topic = broker.topic(&log.id.topic).ok()?;
         let is_present = Arc::ptr_eq(&topic.log(log.id.partition).ok()?, log);
-        let is_ready = shards.has_replica(shard_of(topic.id(), log.id.partition));
-        (is_present && is_ready).then_some(topic.id())
+        let shard = topic.shard_of(log.id.partition);
+        (is_present && shards.has_replica(shard)).then_some((topic.id(), shard))
     };
-    Ok(broker.advise_on_space(topic_id))
+    Ok(broker.advise_on_space(owner))
 }

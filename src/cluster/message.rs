@@ -43,6 +43,8 @@ pub(crate) enum Request {
     /// Goes on to remove the broker with this number from the cluster. The response is a
     /// `Result<bool>`, with `false` while its replicas are being moved.
     Remove(u32),
+    /// Adds shards until the cluster has this many. The response is a `Result<()>`.
+    Grow(u32),
     /// The response is a [`ClusterDescription`](crate::cluster::description::ClusterDescription).
     Describe,
     /// Reads a partition from an offset on, by topic id and number. The response is

@@ -6,25 +6,29 @@
 
 use crate::Result;
 use crate::broker::Broker;
+use crate::cluster::balance::{Racks, ReplicaSets, balanced_leaders, leaders_in_turn};
 use crate::cluster::replica_log::ReplicaLog;
 use crate::cluster::state::State;
-use crate::replication::shard_of;
+use crate::cluster::state::catalog::{parse_settings, shard_count};
+use crate::cluster::types::{BrokerInfo, GROWTH_LEVEL};
+use crate::settings::TopicDefinition;
 use crate::wait::Watermark;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
-use std::sync::Arc;
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 /// A view of the catalog as this broker has applied it. Reading it never waits for the disk.
 #[derive(Default)]
 pub(crate) struct Metadata {
-    /// The name and the count of partitions of each topic.
-    topics: Mutex<BTreeMap<u128, (Arc<str>, u32)>>,
+    /// The name and the definition of each topic, by its id.
+    topics: Mutex<BTreeMap<u128, (Arc<str>, TopicDefinition)>>,
     /// The topics that are being created. Programs may find them before they are in `topics`.
     creating: Mutex<BTreeSet<u128>>,
-    placement: Mutex<Placement>,
+    placement: Mutex<Arc<Placement>>,
     /// The count of entries that this broker has applied.
     applied: Watermark,
     /// The count of entries up to the last one that has created, altered or deleted a topic.
@@ -33,34 +37,60 @@ pub(crate) struct Metadata {
 }
 
 /// Which brokers should have replicas of the data shards, and what all brokers support.
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub(crate) struct Placement {
-    /// The node that has founded the cluster. It also initializes each data shard.
+    /// The node that has founded the cluster. It also initializes the initial shards.
     pub(crate) founder: u64,
     /// The level of the cluster. It is 0 until this broker has applied its first entry.
     pub(crate) level: u32,
     /// By shard: the numbers of the brokers that should have a replica.
-    pub(crate) brokers: BTreeMap<u32, BTreeSet<u32>>,
+    pub(crate) brokers: ReplicaSets,
+    /// The added shards that have not committed an entry yet, with their first members.
+    pub(crate) starting: BTreeMap<u32, BTreeMap<u64, BrokerInfo>>,
+    pub(crate) racks: Racks,
     /// By the number of a broker: where Kafka's clients reach it.
     pub(crate) client_addresses: BTreeMap<u32, String>,
+    /// By shard: the broker that should lead. It is computed at its first use.
+    leaders: OnceLock<BTreeMap<u32, u32>>,
+}
+
+impl Placement {
+    pub(crate) fn shard_count(&self) -> u32 {
+        shard_count(&self.brokers)
+    }
+
+    /// The shards that keep partitions.
+    pub(crate) fn data_shards(&self) -> RangeInclusive<u32> {
+        1..=self.shard_count()
+    }
+
+    /// The broker that should lead a shard.
+    pub(crate) fn preferred_leader(&self, shard: u32) -> Option<u32> {
+        // With two rules at the same time, brokers would hand a shard back and forth.
+        let choose = || match self.level {
+            GROWTH_LEVEL.. => balanced_leaders(&self.brokers),
+            _ => leaders_in_turn(&self.brokers),
+        };
+        self.leaders.get_or_init(choose).get(&shard).copied()
+    }
 }
 
 impl Metadata {
     /// Replaces the whole view with the state of the catalog.
-    pub(crate) fn publish(&self, state: &State) {
+    pub(crate) fn publish(&self, state: &State) -> Result<()> {
+        let mut topics = BTreeMap::new();
+        for (id, row) in &state.catalog.topics {
+            topics.insert(*id, (row.name.clone(), parse_settings(&row.settings)?));
+        }
         self.publish_placement(state);
-        *self.topics.lock() = state
-            .catalog
-            .topics
-            .iter()
-            .map(|(id, row)| (*id, (row.name.clone(), row.partition_count)))
-            .collect();
+        *self.topics.lock() = topics;
         self.creating.lock().clear();
         let applied = state.applied.map_or(0, |entry| entry.index + 1);
         // At least 1, because the first entry stands for the topics that the founder had before.
         self.len.store(applied.max(1), Ordering::SeqCst);
         self.applied.set(applied);
         self.applied.wake();
+        Ok(())
     }
 
     /// Notes that the entry with this index is about to create, alter or delete a topic.
@@ -74,10 +104,9 @@ impl Metadata {
     }
 
     /// Notes that a topic was created or altered.
-    pub(crate) fn set(&self, topic_id: u128, name: &Arc<str>, partition_count: u32) {
-        self.topics
-            .lock()
-            .insert(topic_id, (name.clone(), partition_count));
+    pub(crate) fn set(&self, name: &Arc<str>, topic: TopicDefinition) {
+        let topic_id = topic.id;
+        self.topics.lock().insert(topic_id, (name.clone(), topic));
         self.creating.lock().remove(&topic_id);
     }
 
@@ -92,16 +121,25 @@ impl Metadata {
     }
 
     pub(crate) fn publish_placement(&self, state: &State) {
-        *self.placement.lock() = Placement {
+        *self.placement.lock() = Arc::new(Placement {
             founder: state.catalog.founder,
             level: state.catalog.level,
             brokers: state.catalog.placement.clone(),
+            starting: state.catalog.starting.clone(),
+            racks: state.catalog.racks.clone(),
             client_addresses: state.catalog.client_addresses.clone(),
-        };
+            leaders: OnceLock::new(),
+        });
     }
 
-    pub(crate) fn placement(&self) -> Placement {
+    pub(crate) fn placement(&self) -> Arc<Placement> {
         self.placement.lock().clone()
+    }
+
+    /// Waits until the placement meets a condition.
+    pub(crate) async fn wait_for_placement(&self, is_wanted: impl Fn(&Placement) -> bool) {
+        let probe = || is_wanted(&self.placement()).then_some(());
+        self.applied.wait_for(probe).await;
     }
 
     /// The name of a topic. `None` means that it was deleted, or that this broker has not applied
@@ -120,9 +158,12 @@ impl Metadata {
         !is_new && self.name(topic_id).is_none()
     }
 
-    /// How many partitions a topic has. `None`: as for [`Metadata::name`].
-    pub(crate) fn partition_count(&self, topic_id: u128) -> Option<u32> {
-        self.topics.lock().get(&topic_id).map(|(_, count)| *count)
+    /// The shard of a partition. `None`: its topic was deleted, or this broker has not applied the
+    /// creation of the partition yet.
+    pub(crate) fn shard_of(&self, (topic_id, partition): (u128, u32)) -> Option<u32> {
+        let topics = self.topics.lock();
+        let (_, topic) = topics.get(&topic_id)?;
+        (partition < topic.options.partitions).then(|| topic.shard_of(partition))
     }
 
     /// The partitions that belong to a shard, by the id of their topic and their number.
@@ -130,9 +171,32 @@ impl Metadata {
         let topics = self.topics.lock();
         topics
             .iter()
-            .flat_map(|(id, (_, count))| (0..*count).map(|partition| (*id, partition)))
-            .filter(|(id, partition)| shard_of(*id, *partition) == shard)
+            .flat_map(|(id, (_, topic))| topic.partitions_in(shard).map(|number| (*id, number)))
             .collect()
+    }
+
+    /// The count of shards that the topics need.
+    pub(crate) fn used_shard_count(&self) -> u32 {
+        let topics = self.topics.lock();
+        let counts = topics.values().map(|(_, it)| it.shards.shard_count());
+        counts.max().unwrap_or(0)
+    }
+
+    /// By shard: its share of all partitions, in thousandths of a partition.
+    pub(crate) fn shard_weights(&self) -> BTreeMap<u32, u64> {
+        // By the count of shards: how many partitions are spread over that many.
+        let mut spread = BTreeMap::<u32, u64>::new();
+        for (_, topic) in self.topics.lock().values() {
+            for (partition_count, shard_count) in topic.shards.steps(topic.options.partitions) {
+                *spread.entry(shard_count).or_default() += u64::from(partition_count);
+            }
+        }
+        let weight = |shard: u32| {
+            let shares = spread.range(shard..);
+            let shares = shares.map(|(shards, partitions)| 1000 * partitions / u64::from(*shards));
+            (shard, shares.sum())
+        };
+        self.placement().data_shards().map(weight).collect()
     }
 
     /// Calls `act` with the local log of a partition. Returns `None` if the topic was deleted.

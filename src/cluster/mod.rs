@@ -25,8 +25,8 @@
 //     context       identity, options and services of this node
 //     raft/         what openraft needs: state machine, log store, network, snapshots, files
 //     proposals     the commands of this broker, until they are applied
-//     metadata      what the data shards need to know of the catalog
 //     damage        the partitions that wait for their repair
+//     metadata      what the data shards need to know of the catalog
 //     space         the free space on the disk
 //     addresses     where other brokers say that they are
 //     rpc           requests and responses over a transport
@@ -34,6 +34,7 @@
 //     message       the requests
 //     description   what `Cluster::describe` returns
 //     state/        the replicated state: plain data, no disk
+//     balance       which brokers should have the replicas of each shard, and lead it
 //     replica_log   the log of a partition in a replica
 //     timing        intervals and timeouts
 //     types         openraft's types, and the runtime
@@ -44,6 +45,7 @@
 
 mod addresses;
 mod backend;
+mod balance;
 mod bootstrap;
 mod catch_up;
 mod codec;
@@ -102,7 +104,7 @@ use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::timing::{DEFAULT_ROUND_TRIP, Timing};
 use crate::cluster::transport::tcp::Tcp;
-use crate::cluster::types::{BrokerInfo, LEVEL};
+use crate::cluster::types::{BrokerInfo, GROWTH_LEVEL, LEVEL, ensure_reached};
 use crate::disk::{Directory, RealDirectory};
 use crate::{Error, Result};
 use std::collections::BTreeSet;
@@ -132,6 +134,7 @@ pub struct Cluster {
     link: Link,
     listen: Option<String>,
     name: Option<String>,
+    rack: Option<String>,
     peers: BTreeSet<String>,
     round_trip_max: Duration,
     reserved_bytes: Option<u64>,
@@ -173,6 +176,7 @@ impl Cluster {
             link,
             listen: None,
             name: None,
+            rack: None,
             peers: BTreeSet::new(),
             round_trip_max: DEFAULT_ROUND_TRIP,
             reserved_bytes: None,
@@ -303,6 +307,27 @@ impl Cluster {
         self
     }
 
+    /// The rack or the zone of this broker, so that replicas avoid sharing one.
+    ///
+    /// The replicas of each shard, and the brokers that vote on topics and groups, are spread over
+    /// as many racks as there are. So a cluster with three racks survives the loss of any one.
+    ///
+    /// Give all brokers a rack, and each rack the same count of brokers. Among brokers with racks,
+    /// one without gets no replicas that another one can take. The name has 1 to 255 bytes, and can
+    /// change at each start.
+    ///
+    #[doc = example!(network)]
+    /// let cluster = Cluster::new(1, "one", network.transport("one")).rack("eu-west-1a");
+    /// let broker = Broker::options().cluster(cluster.clone()).open_in_memory()?;
+    /// assert_eq!(cluster.describe()?.brokers[0].rack.as_deref(), Some("eu-west-1a"));
+    #[doc = example!(end)]
+    #[doc(alias = "broker.rack")]
+    #[must_use]
+    pub fn rack(mut self, name: impl Into<String>) -> Self {
+        self.rack = Some(name.into());
+        self
+    }
+
     /// How long opening the broker may wait for other brokers and their records.
     ///
     /// The default is a minute. Then opening fails with `Unavailable`, and has to be tried again
@@ -400,11 +425,34 @@ impl Cluster {
     /// # Errors
     /// - `NotFound`: there is no such shard.
     /// - `InvalidInput`: the first broker has no replica, or the second one has one already or does
-    ///   not exist.
+    ///   not exist, or the replicas would share a [rack](Self::rack) needlessly.
     /// - `Unavailable`, `OutcomeUnknown`: no majority of the brokers has responded.
     pub fn move_replica(&self, shard: u32, from: u32, to: u32) -> Result<()> {
         let node = node(&self.node)?;
         self.run(async move { node.controller.move_replica(shard, from, to).await })
+    }
+
+    /// Adds shards until the cluster has `count` of them, at most 100.
+    ///
+    /// New topics and new partitions are spread over all shards. Existing partitions stay in theirs.
+    ///
+    /// A cluster begins with three shards. From ten brokers on, it adds shards by itself until it
+    /// has one for each broker. So this call is only needed to plan ahead, for topics that more
+    /// brokers are to share later.
+    ///
+    #[doc = example!(cluster)]
+    /// cluster.grow_shards(5)?;
+    /// assert_eq!(cluster.describe()?.shards.len(), 5);
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// - `InvalidInput`: the cluster has more shards already, or `count` is too high.
+    /// - `Unsupported`: a broker has a version that knows only three shards.
+    /// - `Conflict`: the shards or the brokers have changed at the same time.
+    /// - `Unavailable`, `OutcomeUnknown`: too few brokers have responded.
+    pub fn grow_shards(&self, count: u32) -> Result<()> {
+        let node = node(&self.node)?;
+        self.run(async move { node.controller.grow(count).await })
     }
 
     /// Turns a stopped broker's directory, or its backup, into a lone broker.
@@ -468,6 +516,16 @@ impl Cluster {
     #[cfg_attr(test, allow(dead_code, reason = "simulations start the node"))]
     fn node_options(&self) -> Result<NodeOptions> {
         let timing = Timing::new(self.round_trip_max)?;
+        if let Some(rack) = self
+            .rack
+            .as_ref()
+            .filter(|it| !(1..=255).contains(&it.len()))
+        {
+            bail!(
+                InvalidInput,
+                "`rack` is {rack:?}, and has to have 1 to 255 bytes"
+            );
+        }
         let transport: Arc<dyn Transport> = match &self.link {
             Link::Tcp(tls) => Arc::new(Tcp::new(
                 self.member.address.clone(),
@@ -486,6 +544,7 @@ impl Cluster {
         Ok(NodeOptions {
             member: self.member.clone(),
             cluster_name: self.name.clone(),
+            rack: self.rack.clone(),
             transport,
             peers: self.peers.clone(),
             sizes: JournalSizes::default(),
@@ -722,6 +781,21 @@ impl Remote {
     /// As for [`Cluster::move_replica`].
     pub fn move_replica(&self, shard: u32, from: u32, to: u32) -> Result<()> {
         let request = Request::Move(shard, from, to);
+        self.runtime.block_on(self.call::<Mirrored<_>>(&request))?.0
+    }
+
+    /// Adds shards, as [`Cluster::grow_shards`] does.
+    ///
+    #[doc = example!(remote)]
+    /// Remote::connect(&address, None)?.grow_shards(5)?;
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// As for [`Cluster::grow_shards`].
+    pub fn grow_shards(&self, count: u32) -> Result<()> {
+        // An earlier version would refuse the request without saying why.
+        ensure_reached(self.describe()?.level, GROWTH_LEVEL)?;
+        let request = Request::Grow(count);
         self.runtime.block_on(self.call::<Mirrored<_>>(&request))?.0
     }
 

@@ -19,9 +19,9 @@ use crate::cluster::state::State;
 use crate::cluster::status::Statuses;
 use crate::cluster::tombstones::compacted_offsets;
 use crate::cluster::transport::Lane;
-use crate::cluster::types::{Types, on_disk};
+use crate::cluster::types::{GROWTH_LEVEL, Types, on_disk};
 use crate::coordinator::{Command, Host};
-use crate::replication::{CATALOG, data_shards, shard_of};
+use crate::replication::{CATALOG, SHARD_COUNT_MAX};
 use crate::{Error, ErrorKind, Result};
 use openraft::type_config::TypeConfigExt;
 use std::sync::Arc;
@@ -166,10 +166,7 @@ impl Node {
         self.context.spawn(self.statuses.clone().watch_disk());
         self.bootstrap.join_catalog().await?;
         self.context.spawn(self.statuses.clone().publish_always());
-        for shard in CATALOG..=*data_shards().end() {
-            self.context.spawn(self.router.clone().send_all(shard));
-            self.context.spawn(self.router.clone().watch_leader(shard));
-        }
+        self.context.spawn(self.clone().route_to_all_shards());
         self.context.spawn(self.reads.clone().send_all());
         self.context.spawn(self.replicas.clone().watch_failures());
         self.context.spawn(self.repairs.clone().repair_always());
@@ -203,9 +200,18 @@ impl Node {
             Types::sleep(RETRY_PAUSE).await;
             self.shards.ensure_running()?;
         }
+        while !self.shards.has_replica(CATALOG) {
+            Types::sleep(RETRY_PAUSE).await;
+            self.shards.ensure_running()?;
+        }
+        if metadata.placement().level >= GROWTH_LEVEL {
+            self.clone().tell_rack().await;
+        } else {
+            self.context.spawn(self.clone().tell_rack());
+        }
         // From here on, this broker knows all topics that the data shards may have records of.
         while !self.replicas.has_all_shards() {
-            for number in data_shards() {
+            for number in metadata.placement().data_shards() {
                 self.replicas.open_shard(number).await?;
             }
             Types::sleep(RETRY_PAUSE).await;
@@ -221,6 +227,36 @@ impl Node {
         self.has_entered.store(true, Ordering::Release);
         self.statuses.publish();
         Ok(())
+    }
+
+    /// Starts the tasks that each shard needs on every broker, also for shards that are added later.
+    async fn route_to_all_shards(self: Arc<Self>) {
+        let metadata = &self.context.metadata;
+        for shard in CATALOG..=SHARD_COUNT_MAX {
+            metadata
+                .wait_for_placement(|it| shard <= it.shard_count())
+                .await;
+            self.context.spawn(self.router.clone().send_all(shard));
+            self.context.spawn(self.router.clone().watch_leader(shard));
+        }
+    }
+
+    /// Stores the rack of this broker in the catalog, as soon as all brokers know of racks.
+    async fn tell_rack(self: Arc<Self>) {
+        let (metadata, options) = (&self.context.metadata, &self.context.options);
+        let (broker, rack) = (options.member.number, &options.rack);
+        metadata
+            .wait_for_placement(|it| it.level >= GROWTH_LEVEL)
+            .await;
+        while metadata.placement().racks.get(&broker) != rack.as_ref()
+            && self.shards.ensure_running().is_ok()
+        {
+            let rack = rack.clone();
+            let command = crate::replication::Command::SetRack { broker, rack };
+            if self.context.submit(command).await.is_err() {
+                Types::sleep(RETRY_PAUSE).await;
+            }
+        }
     }
 
     /// Fails with what this broker is waiting for, or with the error of a replica that has stopped.
@@ -282,10 +318,7 @@ impl Node {
     pub(crate) async fn shut_down(&self) {
         self.context.stop();
         let left = error!(Closed, "the broker has left its cluster");
-        self.context
-            .proposal_queues()
-            .iter()
-            .for_each(|proposals| proposals.close(left.clone()));
+        self.context.close_proposals(&left);
         self.reads.close();
         self.context.rpc.close();
         self.context.metadata.close();
@@ -392,6 +425,10 @@ impl Node {
                 let response = self.controller.move_replica(shard, source, target).await;
                 rpc.respond(&incoming, Lane::Control, Some(Mirrored(response)));
             }
+            Request::Grow(count) => {
+                let response = self.controller.grow(count).await;
+                rpc.respond(&incoming, Lane::Control, Some(Mirrored(response)));
+            }
             Request::Describe => {
                 let response = self.statuses.describe().await;
                 rpc.respond(&incoming, Lane::Control, Some(response));
@@ -447,7 +484,8 @@ impl Node {
                     self.context.damage.note((topic_id, partition), error);
                 }
                 let result = copied.as_ref().map(drop).map_err(Error::clone);
-                let shard = shard_of(topic_id, partition);
+                let shard = self.context.metadata.shard_of((topic_id, partition));
+                let shard = shard.unwrap_or(CATALOG);
                 self.context
                     .tasks
                     .report(shard, "read for another replica", result);

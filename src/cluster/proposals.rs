@@ -9,7 +9,7 @@ use crate::cluster::codec::Wire;
 use crate::cluster::command::{Proposal, Sender};
 use crate::cluster::metadata::Metadata;
 use crate::cluster::state::Session;
-use crate::cluster::types::Types;
+use crate::cluster::types::{Types, ensure_reached, level_of};
 use crate::coordinator;
 use crate::replication::{Command, Done};
 use crate::wait::{Watermark, sleep_until};
@@ -130,6 +130,10 @@ impl ProposalQueue {
                 TooLarge,
                 "a command has {len} bytes: the limit is {COMMAND_BYTES_MAX}"
             );
+        }
+        let needed = level_of(&command);
+        if needed > 0 {
+            ensure_reached(self.metadata.placement().level, needed)?;
         }
         let mut queue = self.queue.lock();
         // Only appends are refused. A group member repeats its command from within the report of a

@@ -17,7 +17,7 @@ use crate::cluster::types::{Types, on_disk};
 use crate::log::{FetchLimits, Log, LogReader, Offsets};
 use crate::partition::{AtEnd, REFRESH_TIMEOUT, REPLICA_LEVEL};
 use crate::receipt::{Pending, Receipt};
-use crate::replication::shard_of;
+
 use crate::wait::Watermark;
 use crate::{Error, ErrorKind, Result};
 use openraft::async_runtime::Select2;
@@ -51,6 +51,7 @@ pub(crate) struct Reads {
 
 /// A read that has no result yet. If it is dropped so, its caller gets `Closed`.
 struct Read {
+    shard: u32,
     request: ReadRequest,
     response: Arc<Response>,
 }
@@ -98,13 +99,17 @@ impl Reads {
     }
 
     /// Begins a read. Any thread may call this.
-    pub(crate) fn begin<T>(&self, request: ReadRequest) -> Receipt<T>
+    pub(crate) fn begin<T>(&self, shard: u32, request: ReadRequest) -> Receipt<T>
     where
         T: Clone + for<'a> From<&'a ReadResponse>,
     {
         let response = Arc::<Response>::default();
         let receipt = Receipt::pending(response.clone(), 0);
-        let read = Read { request, response };
+        let read = Read {
+            shard,
+            request,
+            response,
+        };
         if let Some(queue) = &mut *self.queue.lock() {
             queue.push_back(read);
         }
@@ -138,8 +143,7 @@ impl Reads {
 
     /// Repeats a read until it has a response, times out, or is not wanted any more.
     async fn send(&self, read: &Read) -> Result<ReadResponse> {
-        let request = read.request;
-        let shard = shard_of(request.topic_id, request.partition);
+        let (shard, request) = (read.shard, read.request);
         let (start, mut failure_count, mut has_marked) = (Types::now(), 0, false);
         let result = loop {
             // After a restart, a topic is in the directory before the catalog has it again.
@@ -222,7 +226,8 @@ impl Reads {
 impl Reads {
     /// Answers a read. `None`: this broker does not lead, or cannot answer yet.
     pub(crate) async fn answer(&self, request: ReadRequest) -> Option<Result<ReadResponse>> {
-        let number = shard_of(request.topic_id, request.partition);
+        let key = (request.topic_id, request.partition);
+        let number = self.context.metadata.shard_of(key)?;
         let shard = self.shards.get(number)?;
         let is_usable = self.shards.has_replica(number) && self.shards.failure(number).is_none();
         if !is_usable || !shard.raft.is_leader() {
@@ -230,7 +235,6 @@ impl Reads {
         }
         match self.read(&shard, request).await {
             Err(error) if error.kind() == ErrorKind::Corrupt => {
-                let key = (request.topic_id, request.partition);
                 self.context.damage.note(key, &error);
                 self.read_elsewhere(&shard, request, error).await
             }
@@ -280,7 +284,7 @@ impl Reads {
         request: ReadRequest,
     ) -> Option<Result<ReadResponse>> {
         let key = (request.topic_id, request.partition);
-        let number = shard_of(request.topic_id, request.partition);
+        let number = self.context.metadata.shard_of(key)?;
         let is_usable = || self.shards.has_replica(number) && self.shards.failure(number).is_none();
         if !is_usable() {
             return None;

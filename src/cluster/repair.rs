@@ -18,7 +18,7 @@ use crate::cluster::types::{Types, on_disk};
 use crate::error::unless;
 use crate::log::Purges;
 use crate::record::{BatchRef, FRAME_LEN};
-use crate::replication::{CATALOG, data_shards, shard_of};
+use crate::replication::CATALOG;
 use crate::topic::{Replacement, Topic};
 use crate::{ErrorKind, Result};
 use openraft::type_config::TypeConfigExt;
@@ -85,7 +85,8 @@ impl Repairs {
             let mut results = BTreeMap::new();
             for (key, intact_to) in self.context.damage.all() {
                 let result = self.repair(key, intact_to, failure_count).await;
-                let first = results.entry(shard_of(key.0, key.1)).or_insert(Ok(()));
+                let shard = self.context.metadata.shard_of(key).unwrap_or(CATALOG);
+                let first = results.entry(shard).or_insert(Ok(()));
                 *first = first.clone().and(result);
             }
             let has_failed = results.values().any(Result::is_err);
@@ -114,7 +115,7 @@ impl Repairs {
 
     /// Reads all partitions once, and notes those that are damaged.
     pub(crate) async fn scan(&self) {
-        for shard in data_shards() {
+        for shard in self.context.metadata.placement().data_shards() {
             let mut result = Ok(());
             for key in self.context.metadata.partitions_of(shard) {
                 let scanned = self.find_damage(key, 0, SCAN_TIME_PER_BYTE).await;
@@ -126,7 +127,9 @@ impl Repairs {
 
     /// `None`: this broker has no replica of the partition that is in use.
     async fn target(&self, key: PartitionKey) -> Result<Option<Target>> {
-        let number = shard_of(key.0, key.1);
+        let Some(number) = self.context.metadata.shard_of(key) else {
+            return Ok(None);
+        };
         let (shard, name) = (self.shards.get(number), self.context.metadata.name(key.0));
         let (Some(shard), Some(name), true) = (shard, name, self.shards.has_replica(number)) else {
             return Ok(None);

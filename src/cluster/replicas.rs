@@ -19,7 +19,7 @@ use crate::cluster::types::{Types, on_disk};
 use crate::disk::Directory;
 use crate::error::unless;
 use crate::log::Log;
-use crate::replication::{CATALOG, Command, data_shards, diverged, shard_of};
+use crate::replication::{CATALOG, Command, diverged};
 use crate::{Activity, Error, ErrorKind, Result};
 use openraft::type_config::TypeConfigExt;
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,14 +65,14 @@ impl Replicas {
     /// Whether all replicas that are placed on this broker have caught up.
     pub(crate) fn has_all_shards(&self) -> bool {
         let placement = self.context.metadata.placement();
-        // The founder places each shard after it has initialized it.
-        let is_placed = data_shards().all(|number| placement.brokers.contains_key(&number));
+        // The founder places each initial shard after it has initialized it.
+        let is_placed = placement.brokers.len() == placement.data_shards().count();
         is_placed && self.unready_shards().next().is_none()
     }
 
     /// The shards that are placed on this broker, and whose replica has not caught up yet.
     pub(crate) fn unready_shards(&self) -> impl Iterator<Item = u32> {
-        (CATALOG..=*data_shards().end())
+        (CATALOG..=self.context.metadata.placement().shard_count())
             .filter(|number| !self.shards.has_replica(*number) && self.is_placed_here(*number))
     }
 
@@ -91,8 +91,14 @@ impl Replicas {
             return Ok(());
         }
         let placement = self.context.metadata.placement();
-        let is_founder =
-            !placement.brokers.contains_key(&number) && placement.founder == self.context.id;
+        let is_placed = placement.brokers.contains_key(&number);
+        let is_founder = !is_placed && placement.founder == self.context.id;
+        if is_founder && !self.controller.add_first_shards().await {
+            return Ok(());
+        }
+        // The members with which this broker has to initialize an added shard.
+        let starting = placement.starting.get(&number);
+        let starting = starting.filter(|members| members.contains_key(&self.context.id));
         if self.shards.get(number).is_none() {
             let names = self.context.directory.names()?;
             if names.contains(&format!("{number}{OLD}")) {
@@ -104,48 +110,57 @@ impl Replicas {
             // The shard may still need the vote of a replica that is placed elsewhere by now.
             let is_present = names.contains(&number.to_string());
             if !(is_founder
+                || starting.is_some()
                 || is_present
-                || placement.brokers.contains_key(&number) && self.is_placed_here(number))
+                || is_placed && self.is_placed_here(number))
             {
                 return Ok(());
             }
-            let (id, broker) = (
-                self.context.broker.upgrade()?.fork_random().u64(1..),
-                self.context.broker.clone(),
-            );
+            let id = match starting {
+                Some(_) => self.context.id,
+                None => self.context.broker.upgrade()?.fork_random().u64(1..),
+            };
+            // Only the first broker can have records from before the shard, and it is alone then.
+            let is_alone = is_founder || starting.is_some_and(|members| members.len() == 1);
+            let (broker, metadata) = (self.context.broker.clone(), self.context.metadata.clone());
             let first = move || {
-                if is_founder {
-                    initial_state(&broker.upgrade()?, number)
-                } else {
-                    Ok(State::default())
+                if !is_alone {
+                    return Ok(State::default());
                 }
+                let mut state = initial_state(&broker.upgrade()?, number)?;
+                if !state.is_empty() {
+                    state.shard.catalog_len = metadata.len();
+                }
+                Ok(state)
             };
             let shard = Shard::open(&self.context, number, id, first).await?;
             self.shards.insert(shard.clone());
             self.spawn_tasks(&shard);
         }
-        if is_founder && let Some(shard) = self.shards.get(number) {
-            // An error means that the shard is initialized already.
-            let _ = shard
-                .raft
-                .initialize(BTreeMap::from([(
-                    shard.id,
-                    self.context.options.member.clone(),
-                )]))
-                .await;
+        let Some(shard) = self.shards.get(number) else {
+            return Ok(());
+        };
+        // Initializing fails if it was done before. A command that fails is repeated in the next
+        // round.
+        if let Some(members) = starting {
+            let _ = shard.raft.initialize(members.clone()).await;
+            if shard.metrics().last_applied.is_some() {
+                let command = Command::StartShard { shard: number };
+                let _ = self.context.submit(command).await;
+            }
+        } else if is_founder {
+            let own = &self.context.options.member;
+            let members = BTreeMap::from([(shard.id, own.clone())]);
+            let _ = shard.raft.initialize(members).await;
             // Place the shard only once this replica leads. Before that, a power cut could undo its
             // initialization.
             if shard.raft.is_leader() {
-                let brokers = BTreeSet::from([self.context.options.member.number]);
-                // If this fails, the next round retries it.
-                let _ = self
-                    .context
-                    .submit(Command::Place {
-                        shard: number,
-                        seen: None,
-                        brokers,
-                    })
-                    .await;
+                let command = Command::Place {
+                    shard: number,
+                    seen: None,
+                    brokers: BTreeSet::from([own.number]),
+                };
+                let _ = self.context.submit(command).await;
             }
         }
         Ok(())
@@ -158,12 +173,14 @@ impl Replicas {
         loop {
             self.context.tick().await;
             // Work that fails is retried in the next round.
-            for number in data_shards() {
+            let placement = self.context.metadata.placement();
+            for number in placement.data_shards() {
                 let opened = self.open_shard(number).await;
                 self.context
                     .tasks
                     .report(number, "open the replica", opened);
-                if self.is_placed_here(number) {
+                // While a shard is starting, a deleted replica would be opened again with the same id.
+                if self.is_placed_here(number) || placement.starting.contains_key(&number) {
                     unneeded_since.remove(&number);
                 } else if let Some(shard) = self.shards.get(number)
                     && Types::now() - *unneeded_since.entry(number).or_insert_with(Types::now)
@@ -459,7 +476,7 @@ impl Replicas {
 fn open_logs(broker: &Broker, shard: u32) -> Result<Vec<Arc<Log>>> {
     let mut logs = Vec::new();
     for topic in broker.open_topics()? {
-        let is_in_shard = |log: &Arc<Log>| shard_of(topic.id(), log.id.partition) == shard;
+        let is_in_shard = |log: &Arc<Log>| topic.shard_of(log.id.partition) == shard;
         logs.extend(topic.open_logs().into_iter().filter(is_in_shard));
     }
     Ok(logs)
@@ -476,8 +493,8 @@ pub(crate) fn remove_shard(directory: &dyn Directory, broker: &Broker, number: u
         let Some(topic) = unless(ErrorKind::NotFound, broker.topic(name))? else {
             continue;
         };
-        let mut partitions = (0..topic.partition_count())
-            .filter(|partition| shard_of(topic.id(), *partition) == number);
+        let definition = topic.definition();
+        let mut partitions = definition.partitions_in(number);
         let renewed = partitions.try_for_each(|partition| topic.renew_log(partition, 0));
         unless(ErrorKind::NotFound, topic.check())?.map_or(Ok(()), |()| renewed)?;
     }

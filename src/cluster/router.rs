@@ -10,7 +10,7 @@ use crate::cluster::shards::Shards;
 use crate::cluster::state::Session;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::Types;
-use crate::replication::{CATALOG, data_shards};
+use crate::replication::CATALOG;
 use openraft::async_runtime::Select2;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
@@ -120,7 +120,9 @@ impl Router {
         if known.is_some() {
             return known;
         }
-        let leader = self.find_leader(number, self.shards.addresses()).await?;
+        let leader = self
+            .find_leader(number, self.shards.addresses_for(number))
+            .await?;
         self.leaders.lock().insert(number, leader.clone());
         Some(leader)
     }
@@ -196,14 +198,16 @@ impl Router {
             )
         };
         let (controller, controller_epoch) = self.leadership(CATALOG);
+        let placement = self.context.metadata.placement();
         Leaders {
             cluster_id: self.context.rpc.cluster().map(|cluster| cluster.0),
             this_broker: self.context.options.member.number,
             brokers: self.shards.brokers().into_iter().collect(),
-            client_addresses: self.context.metadata.placement().client_addresses,
+            client_addresses: placement.client_addresses.clone(),
+            racks: placement.racks.clone(),
             controller,
             controller_epoch,
-            shards: data_shards().map(describe).collect(),
+            shards: placement.data_shards().map(describe).collect(),
             ..Leaders::default()
         }
     }

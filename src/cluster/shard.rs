@@ -2,6 +2,7 @@
 //! state machine. As leader, it also changes the membership of the group.
 
 use crate::broker::CLUSTER_DIRECTORY;
+use crate::cluster::balance::compare_sharing;
 use crate::cluster::catch_up::CatchUp;
 use crate::cluster::codec::{Mirrored, Wire};
 use crate::cluster::command::{Proposal, Sender};
@@ -18,12 +19,14 @@ use crate::cluster::raft::{Raft, config, fatal};
 use crate::cluster::rpc::Incoming;
 use crate::cluster::state::{Digest, Session, Snapshot, SnapshotMeta, State};
 use crate::cluster::transport::Lane;
-use crate::cluster::types::{BrokerInfo, ClusterId, LogId, StoredMembers, Types, Vote, on_disk};
+use crate::cluster::types::{
+    BrokerInfo, ClusterId, LogId, StoredMembers, Types, Vote, level_of, on_disk,
+};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::{Shared, SharedOptions};
 use crate::partition::Partition;
 use crate::receipt::Durability;
-use crate::replication::{CATALOG, Command, data_shards, diverged, shard_for};
+use crate::replication::{CATALOG, Command, diverged};
 use crate::settings::{Retention, TopicOptions};
 use crate::topic::check_name;
 use crate::{Error, ErrorKind, Result};
@@ -419,17 +422,11 @@ impl Shard {
     /// Whether the state machine can apply a command, or refuse it with an error. The state machine
     /// itself checks batches, settings, and all that depends on its state.
     fn can_apply(&self, command: &Command, knows_topics: bool) -> bool {
-        let partition_count = |topic_id: &u128| {
-            self.context
-                .metadata
-                .partition_count(*topic_id)
-                .filter(|_| knows_topics)
-        };
+        let (metadata, is_catalog) = (&self.context.metadata, self.number == CATALOG);
+        // A topic may have been deleted since the command was submitted.
+        let exists = |topic_id: &u128| knows_topics && metadata.name(*topic_id).is_some();
         match command {
-            Command::ForgetTopic { topic_id } => {
-                self.number != CATALOG && partition_count(topic_id).is_none()
-            }
-            _ if shard_for(command) != self.number => false,
+            Command::ForgetTopic { topic_id } => !is_catalog && !exists(topic_id),
             Command::Append {
                 topic_id,
                 partition,
@@ -450,15 +447,19 @@ impl Shard {
                 partition,
                 ..
             } => {
-                // The topic may have been deleted since the command was submitted.
-                partition_count(topic_id).is_none_or(|count| *partition < count)
+                let is_here = metadata.shard_of((*topic_id, *partition)) == Some(self.number);
+                !is_catalog && (is_here || !exists(topic_id))
             }
+            _ if !is_catalog || level_of(command) > metadata.placement().level => false,
             Command::CreateTopic { name, .. } => {
                 check_name(name).is_ok() && **name != *OFFSETS_TOPIC
             }
-            Command::Advertise { .. } => true,
-            Command::Place { shard, .. } => data_shards().contains(shard),
-            Command::AlterTopic { .. }
+            Command::Place { shard, .. } => metadata.placement().data_shards().contains(shard),
+            Command::Advertise { .. }
+            | Command::AddShards { .. }
+            | Command::StartShard { .. }
+            | Command::SetRack { .. }
+            | Command::AlterTopic { .. }
             | Command::DeleteTopic { .. }
             | Command::Group { .. }
             | Command::AgeGroups { .. } => true,
@@ -666,7 +667,10 @@ impl Shard {
         } else {
             present.clone()
         };
-        let next = voters(&all, &stay, &ready);
+        let mut next = voters(&all, &stay, &ready);
+        if self.number == CATALOG && next == present && present.iter().all(is_alive) {
+            self.spread_votes_over_racks(&all, &mut next, &ready);
+        }
         if next != present || members.get_joint_config().len() > 1 {
             // A demoted voter stays as a learner, and leaves by itself.
             self.raft
@@ -697,31 +701,43 @@ impl Shard {
         Ok(())
     }
 
+    /// Gives the vote of a follower to one of the `ready` learners, if the voters share racks less
+    /// then. The data shards need no such step, because they are placed on their voters.
+    fn spread_votes_over_racks(
+        &self,
+        members: &BTreeMap<u64, BrokerInfo>,
+        voters: &mut BTreeSet<u64>,
+        ready: &BTreeSet<u64>,
+    ) {
+        let racks = &self.context.metadata.placement().racks;
+        let number = |node: &u64| members[node].number;
+        let voting = voters.iter().map(number).collect();
+        let targets = ready.iter().filter(|it| racks.contains_key(&number(it)));
+        let followers = voters.iter().filter(|node| **node != self.id);
+        let swap = followers
+            .flat_map(|from| targets.clone().map(move |to| (*from, *to)))
+            .find(|(from, to)| compare_sharing(racks, &voting, number(from), number(to)).is_lt());
+        if let Some((from, to)) = swap {
+            voters.remove(&from);
+            voters.insert(to);
+        }
+    }
+
     /// Transfers the leadership to the shard's preferred voter, if that is alive and has caught up.
     /// So each broker leads some of the shards.
     pub(crate) async fn spread_leaders(&self) -> Result<()> {
         let metrics = self.metrics();
         let members = metrics.membership_config.membership();
-        let mut voters: Vec<_> = members
-            .voter_ids()
-            .filter_map(|node| Some((members.get_node(&node)?.number, node)))
-            .collect();
-        voters.sort_unstable();
+        let placement = self.context.metadata.placement();
+        let preferred = placement.preferred_leader(self.number);
+        let is_preferred = |node: &u64| members.get_node(node).map(|it| it.number) == preferred;
+        let candidates = members.voter_ids().filter(|node| {
+            *node != self.id && self.is_alive(&metrics, *node) && has_nearly_all(&metrics, *node)
+        });
         // A leader that is no voter hands over to any voter, so that it can leave.
-        let choices = if members.voter_ids().any(|node| node == self.id) {
-            1
-        } else {
-            voters.len()
-        };
-        let mut in_turn = voters
-            .iter()
-            .map(|(_, node)| *node)
-            .cycle()
-            .skip(self.number as usize)
-            .take(choices);
-        if let Some(next) = in_turn.find(|next| {
-            *next != self.id && self.is_alive(&metrics, *next) && has_nearly_all(&metrics, *next)
-        }) {
+        let has_vote = members.voter_ids().any(|node| node == self.id);
+        let best = candidates.max_by_key(is_preferred);
+        if let Some(next) = best.filter(|node| is_preferred(node) || !has_vote) {
             self.raft
                 .trigger()
                 .transfer_leader(next)

@@ -76,6 +76,19 @@ impl Shards {
 
     /// The addresses of the other brokers of the cluster.
     pub(crate) fn addresses(&self) -> Vec<String> {
+        let others = self.others().into_iter();
+        others.map(|(_, address)| address).collect()
+    }
+
+    /// Like [`Shards::addresses`], with those first on which a shard is placed.
+    pub(crate) fn addresses_for(&self, shard: u32) -> Vec<String> {
+        let (mut others, wanted) = (self.others(), self.wanted(shard));
+        others.sort_by_key(|(number, _)| !wanted.contains(number));
+        others.into_iter().map(|(_, address)| address).collect()
+    }
+
+    /// The numbers and the addresses of the other brokers.
+    fn others(&self) -> Vec<(u32, String)> {
         let members = self.catalog().members();
         let others = members
             .membership()
@@ -83,7 +96,7 @@ impl Shards {
             .filter(|(node, _)| **node != self.context.id);
         let addresses = &self.context.addresses;
         others
-            .map(|(node, member)| addresses.of(*node, member))
+            .map(|(node, member)| (member.number, addresses.of(*node, member)))
             .collect()
     }
 

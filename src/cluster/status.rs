@@ -14,7 +14,7 @@ use crate::cluster::shards::Shards;
 use crate::cluster::space::Room;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{Types, on_disk};
-use crate::replication::{CATALOG, shard_of};
+use crate::replication::CATALOG;
 use crate::{Error, ErrorKind, Result};
 use openraft::alias::InstantOf;
 use openraft::type_config::TypeConfigExt;
@@ -193,7 +193,7 @@ impl Statuses {
         let (metrics, failure) = (shard.metrics(), self.shards.failure(shard.number));
         let damaged = self.context.damage.all().into_keys();
         let damaged = damaged
-            .filter(|(topic_id, partition)| shard_of(*topic_id, *partition) == shard.number)
+            .filter(|key| self.context.metadata.shard_of(*key) == Some(shard.number))
             .filter_map(|(topic_id, partition)| {
                 let topic = self.context.metadata.name(topic_id)?;
                 Some(format!("{topic}-{partition}"))
@@ -279,13 +279,15 @@ impl Statuses {
             .map(|heard| &*heard.status)
             .collect();
         let leader = find_leader(CATALOG, &alive).map(|(status, _)| status.node);
-        let mut brokers = Vec::new();
+        let (mut brokers, placement) = (Vec::new(), context.metadata.placement());
         for (node, member) in members.nodes() {
             let heard = heard.get(node);
             let current = heard.filter(|heard| self.is_alive(heard));
             let address = context.addresses.of(*node, member);
             brokers.push(BrokerDescription {
                 number: member.number,
+                rack: placement.racks.get(&member.number).cloned(),
+                level: member.level,
                 is_leader: leader == Some(*node),
                 has_vote: members.voter_ids().any(|voter| voter == *node),
                 is_alive: current.is_some(),
@@ -302,7 +304,6 @@ impl Statuses {
         }
         brokers.sort_by_key(|broker| broker.number);
         let numbers: BTreeSet<_> = brokers.iter().map(|broker| broker.number).collect();
-        let placement = context.metadata.placement();
         ClusterDescription {
             id: context.rpc.cluster().map_or(0, |cluster| cluster.0),
             name: context.options.cluster_name.clone(),

@@ -12,7 +12,7 @@ use crate::cluster::raft::hard_state::{
 use crate::cluster::raft::log_store::{JOURNAL, decode_entry};
 use crate::cluster::replica_log::PartitionKey;
 use crate::cluster::state::State;
-use crate::cluster::state::catalog::{TopicState, parse_settings};
+use crate::cluster::state::catalog::{TopicState, parse_settings, shard_count};
 use crate::cluster::types::{ClusterId, LEVEL, ensure_level};
 use crate::coordinator::Transactions;
 use crate::disk::Directory;
@@ -20,7 +20,7 @@ use crate::error::unless;
 use crate::log::{Purges, Shared, SharedOptions};
 use crate::partition::Partition;
 use crate::receipt::Durability;
-use crate::replication::{CATALOG, Command, data_shards};
+use crate::replication::{CATALOG, Command, SHARD_COUNT_MAX};
 use crate::schedule::Maintenance;
 use crate::settings::TopicOptions;
 use crate::{ErrorKind, Result};
@@ -153,7 +153,9 @@ impl CatalogCopy {
             return Ok(copy);
         }
         let mut copy = Self::default();
-        for shard in CATALOG..=*data_shards().end() {
+        let names = directory.names()?;
+        let numbers: BTreeSet<u32> = names.iter().filter_map(|name| name.parse().ok()).collect();
+        for &shard in numbers.range(..=SHARD_COUNT_MAX) {
             let mut read = || {
                 let Some(replica) = StoredReplica::open(&**directory, shard)? else {
                     return Ok(());
@@ -184,7 +186,7 @@ impl CatalogCopy {
     pub(crate) fn read_purges(&mut self, directory: &dyn Directory) -> Result<()> {
         let is_compacted = |topic: &TopicState| {
             parse_settings(&topic.settings)
-                .is_ok_and(|(_, options)| options.compaction.tombstone_age().is_some())
+                .is_ok_and(|topic| topic.options.compaction.tombstone_age().is_some())
         };
         let mut topics = self.state.iter().flat_map(|it| it.catalog.topics.values());
         if !topics.any(is_compacted) {
@@ -207,7 +209,10 @@ impl CatalogCopy {
         for shard in &self.shards {
             directory.create_directory(&shard.to_string())?;
         }
-        self.is_consistent |= has_waited && data_shards().all(|it| self.shards.contains(&it));
+        let has_all = |state: &State| {
+            (1..=shard_count(&state.catalog.placement)).all(|it| self.shards.contains(&it))
+        };
+        self.is_consistent |= has_waited && self.state.as_ref().is_some_and(has_all);
         AtomicFile::<Self>::open(directory)?.update(|copy| *copy = self)
     }
 }

@@ -6,6 +6,7 @@
 use crate::Result;
 use crate::cluster::codec::{Mirror, malformed, mirror};
 use crate::cluster::command::Proposal;
+use crate::replication::Command;
 use openraft::alias::{EntryOf, LeaderIdOf, LogIdOf, StoredMembershipOf, VoteOf};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, ConflictHint, TransferLeaderRequest,
@@ -22,12 +23,46 @@ use std::fmt;
 /// of a command or a rule raises this number, and uses the addition only when the cluster has
 /// reached that level. The level of a cluster rises when all its brokers support a higher one, and
 /// never falls.
-pub(crate) const LEVEL: u32 = 2;
+pub(crate) const LEVEL: u32 = 3;
 
 /// From this level on, partitions drop the duplicates among the results of stream processes.
 pub(crate) const PROCESSES_LEVEL: u32 = 2;
 /// From this level on, there is the command `PurgeTombstones`.
 pub(crate) const PURGES_LEVEL: u32 = 2;
+/// From this level on, there are added shards and racks, and leaders are balanced over all shards.
+pub(crate) const GROWTH_LEVEL: u32 = 3;
+
+/// The level from which all brokers know a command.
+pub(crate) fn level_of(command: &Command) -> u32 {
+    match command {
+        Command::AddShards { .. } | Command::StartShard { .. } | Command::SetRack { .. } => {
+            GROWTH_LEVEL
+        }
+        Command::PurgeTombstones { .. } => PURGES_LEVEL,
+        Command::Append { .. }
+        | Command::DeleteRecords { .. }
+        | Command::ForgetProducers { .. }
+        | Command::CreateTopic { .. }
+        | Command::AlterTopic { .. }
+        | Command::DeleteTopic { .. }
+        | Command::Group { .. }
+        | Command::AgeGroups { .. }
+        | Command::ForgetTopic { .. }
+        | Command::Advertise { .. }
+        | Command::Place { .. } => 0,
+    }
+}
+
+/// Fails if a cluster at level `cluster` cannot make a change yet that is from the level `needed`.
+pub(crate) fn ensure_reached(cluster: u32, needed: u32) -> Result<()> {
+    if cluster < needed {
+        bail!(
+            Unsupported,
+            "this needs level {needed}, and the cluster is at level {cluster}: upgrade all brokers"
+        );
+    }
+    Ok(())
+}
 
 /// Fails if a broker that supports the level `own` must stay out of a cluster at level `cluster`.
 pub(crate) fn ensure_level(cluster: u32, own: u32) -> Result<()> {

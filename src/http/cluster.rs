@@ -22,6 +22,7 @@ pub(super) fn describe(broker: &Broker, _: &Parameters) -> Result<Reply> {
         json!({
             "id": format!("{:032x}", cluster.id),
             "name": cluster.name,
+            "level": cluster.level,
             "this_broker": observer.this_broker(),
             "tolerated_failures": cluster.tolerated_failures(),
             "problems": cluster.problems(),
@@ -36,6 +37,8 @@ fn broker_view(broker: &BrokerDescription) -> Value {
     json!({
         "number": broker.number,
         "address": broker.address,
+        "rack": broker.rack,
+        "level": broker.level,
         "is_alive": broker.is_alive,
         "silent_seconds": broker.silent_for.map(|time| time.as_secs_f64()),
         "round_trip_seconds": broker.round_trip.map(|time| time.as_secs_f64()),

@@ -434,10 +434,7 @@ impl Call {
             if let Some(result) = self.wait_until(next_check, finish).await {
                 return result.map(Some);
             }
-            let leadership = self
-                .broker()
-                .leaders()?
-                .of(topic.id(), partition.id().partition);
+            let leadership = self.broker().leaders()?.of(topic, partition.id().partition);
             if leadership.leader.is_none() {
                 return Ok(None);
             }

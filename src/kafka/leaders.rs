@@ -75,7 +75,13 @@ impl ClusterView {
 
     /// How many replicas each partition has.
     pub(crate) fn replica_count(&self) -> usize {
-        self.leaders.of(0, 0).replicas.len().max(1)
+        let first = self.leaders.shards.values().next();
+        first.map_or(1, |shard| shard.replicas.len().max(1))
+    }
+
+    pub(crate) fn rack(&self, broker: i32) -> Option<StrBytes> {
+        let rack = self.leaders.racks.get(&u32::try_from(broker).ok()?)?;
+        Some(rack.as_str().into())
     }
 
     /// The broker to which clients send changes of topics. Any broker can make them.
@@ -99,7 +105,7 @@ impl ClusterView {
     }
 
     pub(crate) fn placement(&self, topic: &Topic, partition: u32) -> Placement {
-        let leadership = self.leaders.of(topic.id(), partition);
+        let leadership = self.leaders.of(topic, partition);
         Placement {
             leader: leadership.leader.map(|it| self.reachable(it)),
             epoch: to_i32(leadership.epoch),

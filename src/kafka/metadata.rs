@@ -75,6 +75,7 @@ pub(crate) async fn metadata(call: Call, request: MetadataRequest) -> Result<Met
     let describe_broker = |(&node_id, Endpoint { host, port }): (&i32, &Endpoint)| {
         message!(MetadataResponseBroker {
             node_id,
+            rack: cluster.rack(node_id),
             host: host.as_str().into(),
             port: (*port).into(),
         })
@@ -229,6 +230,7 @@ pub(crate) async fn describe_cluster(
     let describe = |(&broker_id, Endpoint { host, port }): (&i32, &Endpoint)| {
         message!(DescribeClusterBroker {
             broker_id,
+            rack: cluster.rack(broker_id),
             host: host.as_str().into(),
             port: (*port).into(),
         })

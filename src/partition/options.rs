@@ -9,7 +9,7 @@ use crate::partition::Partition;
 
 use crate::record::TopicPartition;
 use crate::schedule::{self, Maintenance};
-use crate::settings::TopicOptions;
+use crate::settings::{TopicDefinition, TopicOptions};
 use crate::{Error, Result};
 use std::path::Path;
 use std::sync::Arc;
@@ -246,7 +246,8 @@ pub(super) fn ensure_journal_is_replayed(
 /// The directory of the broker, if `path` is a partition of a topic.
 fn find_broker(path: &Path) -> Option<(RealDirectory, PartitionKey)> {
     let topic = path.parent()?;
-    let (topic_id, _) = TopicOptions::parse(&std::fs::read(topic.join("topic")).ok()?).ok()?;
+    let text = std::fs::read(topic.join("topic")).ok()?;
+    let topic_id = TopicDefinition::parse(&text).ok()?.id;
     let number: u32 = path.file_name()?.to_str()?.parse().ok()?;
     let id = (topic.file_name()?.to_str()?, number).into();
     let broker = RealDirectory::open(topic.parent()?).ok()?;

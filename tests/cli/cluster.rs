@@ -173,6 +173,11 @@ fn a_cluster_of_processes_survives_the_end_of_its_leader() {
             .unwrap()
             .into(),
     );
+    let shrink = tool("cluster")
+        .args(["grow", other, "--shards", "2"])
+        .args(TLS)
+        .output();
+    refused("not-grown", shrink.unwrap().into());
     refused(
         "brokers",
         tool("cluster")
@@ -211,9 +216,13 @@ fn a_broker_can_listen_at_another_address_than_it_is_reached_at() {
         .local_addr()
         .unwrap();
     let command = tool(&format!(
-        "serve --cluster 1@203.0.113.7:7400 --listen {local}"
+        "serve --cluster 1@203.0.113.7:7400 --listen {local} --rack east"
     ));
     let mut broker = start(command, &dir.join("1"));
     wait_until_it_runs(&mut broker);
-    assert!(describe(&local.to_string()).contains("203.0.113.7:7400\talive"));
+    let table = describe(&local.to_string());
+    assert!(
+        table.contains("203.0.113.7:7400\teast\t") && table.contains("\talive"),
+        "{table}"
+    );
 }

@@ -56,6 +56,54 @@ fn survivor(work: impl FnOnce(&Broker) -> Result<()>) -> Result<SimDisk> {
 }
 
 #[test]
+fn added_shards_are_in_a_backup_and_in_the_cluster_that_it_founds() -> Result<()> {
+    let (_network, servers) = three();
+    let (broker, backup) = (&servers[0].broker, SimDisk::new(7));
+    fill(broker)?;
+    servers[0].cluster.grow_shards(5)?;
+    // The old partitions stay, and the new ones are on all five shards.
+    broker.alter_topic("orders", |options| options.partitions(8))?;
+    let committed_entries = || -> Result<Vec<_>> {
+        let shards = servers[0].cluster.describe()?.shards.into_iter();
+        Ok(shards.map(|shard| shard.committed_entries).collect())
+    };
+    for number in 3..8 {
+        let log = broker.topic("orders")?.partition(number)?;
+        for _ in 0..20 {
+            log.append([Record::new("later")]).wait()?;
+        }
+    }
+    wait_for("each shard has records", || {
+        committed_entries()
+            .unwrap()
+            .iter()
+            .all(|count| *count >= Some(20))
+            .then_some(())
+    });
+    let expected = values(broker, "orders");
+    assert_eq!(expected.len(), 130);
+    wait_for("the broker has all replicas", || {
+        servers[0]
+            .cluster
+            .describe()
+            .unwrap()
+            .problems()
+            .is_empty()
+            .then_some(())
+    });
+    assert_eq!(broker.backup_in(backup.root())?.missing_partitions, []);
+    drop(servers);
+
+    let report = Cluster::detach_in(backup.root(), &[])?;
+    assert!(report.is_consistent && report.partitions.iter().all(|it| it.has_replica));
+    let network = MemoryNetwork::new();
+    let servers = open_all(&network, [backup, SimDisk::new(8), SimDisk::new(9)]);
+    assert_eq!(servers[2].cluster.describe()?.shards.len(), 5);
+    assert_eq!(values(&servers[2].broker, "orders"), expected);
+    Ok(())
+}
+
+#[test]
 fn the_last_directory_becomes_a_broker_and_founds_a_new_cluster() -> Result<()> {
     let disk = survivor(fill)?;
     let refused = Broker::options().open_in(disk.root()).unwrap_err();

@@ -5,7 +5,7 @@ use super::DataDirectory;
 use super::detached::Detached;
 use super::failure::{
     ADDRESS, BROKERS, CERTIFICATES, CLUSTER_SETTINGS, Failure, NO_BROKER, NO_DATA, NOT_DETACHED,
-    Outcome, UNHEALTHY, WRONG_CLUSTER, missing, warn,
+    NOT_GROWN, Outcome, UNHEALTHY, WRONG_CLUSTER, missing, warn,
 };
 use super::output::{Listing, Output, cell};
 use super::values::{parse_bytes, parse_duration, show_bytes};
@@ -98,6 +98,20 @@ records.")]
         #[command(flatten)]
         certificates: Certificates,
     },
+    /// Add shards, so that more brokers can share the partitions that are created from now on.
+    #[command(after_help = "Example:
+  annals cluster grow 10.0.0.1:7400 --shards 12
+
+Existing partitions stay in their shards. From ten brokers on, a cluster adds shards by itself, so
+this is only needed to plan ahead.")]
+    Grow {
+        address: String,
+        /// How many shards the cluster is to have, at most 100.
+        #[arg(long, value_name = "COUNT")]
+        shards: u32,
+        #[command(flatten)]
+        certificates: Certificates,
+    },
     /// Remove a broker that will not be replaced.
     #[command(after_help = "Example:
   annals cluster remove 10.0.0.1:7400 3
@@ -154,6 +168,9 @@ pub struct Settings {
     /// another name.
     #[arg(long, value_name = "NAME", requires = "broker")]
     cluster_name: Option<String>,
+    /// The rack or the zone of the broker. The replicas of a shard avoid sharing one.
+    #[arg(long, value_name = "NAME", requires = "broker")]
+    rack: Option<String>,
     /// Where to listen for the other brokers, if they reach this one at another address.
     #[arg(long, value_name = "ADDRESS", requires = "broker")]
     listen: Option<String>,
@@ -197,6 +214,9 @@ impl Settings {
         };
         if let Some(name) = &self.cluster_name {
             cluster = cluster.name(name);
+        }
+        if let Some(rack) = &self.rack {
+            cluster = cluster.rack(rack);
         }
         if let Some(address) = &self.listen {
             cluster = cluster.listen(address);
@@ -355,6 +375,19 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
             .connect(address)?
             .move_replica(*shard, *from, *to)
             .map_err(no_broker)?,
+        Command::Grow {
+            address,
+            shards,
+            certificates,
+        } => certificates
+            .connect(address)?
+            .grow_shards(*shards)
+            .map_err(|error| match error.kind() {
+                ErrorKind::InvalidInput | ErrorKind::Conflict | ErrorKind::Unsupported => {
+                    Failure::new(NOT_GROWN, error)
+                }
+                _ => error.into(),
+            })?,
         Command::Remove {
             address,
             number,
@@ -381,6 +414,7 @@ fn no_broker(error: Error) -> Failure {
 struct Description {
     id: String,
     name: Option<String>,
+    level: u32,
     tolerated_failures: usize,
     problems: Vec<String>,
     brokers: Vec<BrokerRow>,
@@ -392,6 +426,8 @@ struct Description {
 struct BrokerRow {
     number: u32,
     address: String,
+    rack: Option<String>,
+    level: u32,
     role: &'static str,
     is_alive: bool,
     silent_seconds: Option<f64>,
@@ -425,6 +461,8 @@ impl From<ClusterDescription> for Description {
         let brokers = cluster.brokers.iter().map(|broker| BrokerRow {
             number: broker.number,
             address: broker.address.clone(),
+            rack: broker.rack.clone(),
+            level: broker.level,
             role: match (broker.is_leader, broker.has_vote) {
                 (true, _) => "leader",
                 (_, true) => "follower",
@@ -452,6 +490,7 @@ impl From<ClusterDescription> for Description {
         Self {
             id: format!("{:032x}", cluster.id),
             name: cluster.name.clone(),
+            level: cluster.level,
             tolerated_failures: cluster.tolerated_failures(),
             problems: cluster.problems(),
             brokers: brokers.collect(),
@@ -476,9 +515,16 @@ impl From<ReplicaDescription> for ReplicaRow {
 impl fmt::Display for Description {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.name.as_deref().unwrap_or("-");
-        writeln!(out, "cluster\tname\tbrokers that may fail")?;
-        writeln!(out, "{}\t{name}\t{}", self.id, self.tolerated_failures)?;
-        writeln!(out, "\nbroker\taddress\tstate\tround trip\tfree\trole")?;
+        writeln!(out, "cluster\tname\tlevel\tbrokers that may fail")?;
+        writeln!(
+            out,
+            "{}\t{name}\t{}\t{}",
+            self.id, self.level, self.tolerated_failures
+        )?;
+        writeln!(
+            out,
+            "\nbroker\taddress\track\tlevel\tstate\tround trip\tfree\trole"
+        )?;
         for broker in &self.brokers {
             writeln!(out, "{broker}")?;
         }
@@ -516,15 +562,17 @@ impl fmt::Display for BrokerRow {
             .round_trip_seconds
             .map(|it| format!("{:.1}ms", it * 1000.0));
         let (round_trip, free) = (cell(round_trip), cell(self.free_bytes.map(show_bytes)));
+        let rack = cell(self.rack.as_ref());
         let Self {
             number,
             address,
+            level,
             role,
             ..
         } = self;
         write!(
             out,
-            "{number}\t{address}\t{state}\t{round_trip}\t{free}\t{role}"
+            "{number}\t{address}\t{rack}\t{level}\t{state}\t{round_trip}\t{free}\t{role}"
         )
     }
 }

@@ -155,6 +155,11 @@ pub const NOT_DETACHED: Advice = Advice(
     1,
     "name directories or backups of brokers of one cluster; a detached directory is ready for use",
 );
+#[cfg(feature = "cluster")]
+pub const NOT_GROWN: Advice = Advice(
+    1,
+    "see the shards, and the level of each broker, with `annals cluster describe ADDRESS`",
+);
 pub const UNFINISHED_BACKUP: Advice = Advice(3, "run `annals backup` to this directory again");
 pub const BAD_PLACE: Advice = Advice(
     1,

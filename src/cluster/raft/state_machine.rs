@@ -21,11 +21,11 @@ use crate::cluster::replica_log::ReplicaLog;
 use crate::cluster::state::catalog::{TopicState, parse_settings};
 use crate::cluster::state::shard::PartitionState;
 use crate::cluster::state::{Digest, Session, Snapshot, SnapshotMeta, State};
-use crate::cluster::types::{Entry, LogId, StoredMembers, Types, ensure_level, on_disk};
+use crate::cluster::types::{Entry, LogId, StoredMembers, Types, ensure_level, level_of, on_disk};
 use crate::error::unless;
 use crate::partition::Partition;
 use crate::record::{FRAME_LEN, place};
-use crate::replication::{CATALOG, Command, diverged, shard_of};
+use crate::replication::{CATALOG, Command, diverged};
 use crate::{Error, ErrorKind, Result};
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -62,19 +62,17 @@ pub(crate) fn initial_state(broker: &Broker, shard: u32) -> Result<State> {
     }
     for name in broker.topics()? {
         let topic = broker.topic(&name)?;
-        let (id, options) = (topic.id(), topic.options());
+        let (id, definition) = (topic.id(), topic.definition());
         if shard == CATALOG {
             let row = TopicState {
                 name: name.into(),
-                settings: options.to_text(id),
-                partition_count: options.partitions,
+                settings: definition.to_text(),
+                partition_count: definition.options.partitions,
             };
             state.catalog.insert_topic(id, row);
             continue;
         }
-        for partition in
-            (0..options.partitions).filter(|partition| shard_of(id, *partition) == shard)
-        {
+        for partition in definition.partitions_in(shard) {
             let log = ReplicaLog(topic.log(partition)?);
             // An earlier process may have been killed before it synced its last records.
             log.sync()?;
@@ -88,8 +86,6 @@ pub(crate) fn initial_state(broker: &Broker, shard: u32) -> Result<State> {
                 purges: log.0.own_purges(),
             };
             state.shard.logs.insert((id, partition), row);
-            // Joining brokers get these topics with the first snapshot of the catalog.
-            state.shard.catalog_len = 1;
         }
     }
     Ok(state)
@@ -165,7 +161,7 @@ impl StateMachine {
             machine.install_topics(&state)?;
         }
         if shard == CATALOG {
-            machine.metadata.publish(&state);
+            machine.metadata.publish(&state)?;
         } else {
             machine.ensure_logs_match(&state)?;
         }
@@ -331,6 +327,8 @@ impl StateMachine {
         let is_own = sender.node == self.proposals.node();
         let mut outcomes = Vec::with_capacity(commands.len());
         for command in &commands {
+            // The version of annals that has only this level could not even decode the command.
+            ensure_level(level_of(command), self.level)?;
             let (outcome, is_new) = inner.state.apply_once(command);
             if let (Ok(offsets), true) = (&outcome, is_new) {
                 self.apply_to_broker(inner, broker, command, offsets.start, index)?;
@@ -410,17 +408,17 @@ impl StateMachine {
                 })?;
             }
             Command::CreateTopic { name, settings } => {
-                let (id, options) = parse_settings(settings)?;
+                let topic = parse_settings(settings)?;
                 metadata.note_change(index);
-                metadata.note_creation(id);
-                broker.apply_creation(name, id, options)?;
-                metadata.set(id, name, options.partitions);
+                metadata.note_creation(topic.id);
+                broker.apply_creation(name, &topic)?;
+                metadata.set(name, topic);
             }
             Command::AlterTopic { name, settings, .. } => {
-                let (id, options) = parse_settings(settings)?;
+                let topic = parse_settings(settings)?;
                 metadata.note_change(index);
-                broker.apply_alteration(name, options)?;
-                metadata.set(id, name, options.partitions);
+                broker.apply_alteration(name, &topic)?;
+                metadata.set(name, topic);
             }
             Command::DeleteTopic { name, topic_id } => {
                 // A later `ForgetTopic` then waits for this entry, so no broker forgets partitions
@@ -429,7 +427,11 @@ impl StateMachine {
                 metadata.remove(*topic_id);
                 broker.apply_deletion(name, *topic_id)?;
             }
-            Command::Place { .. } | Command::Advertise { .. } => metadata.publish_placement(state),
+            Command::Place { .. }
+            | Command::AddShards { .. }
+            | Command::StartShard { .. }
+            | Command::SetRack { .. }
+            | Command::Advertise { .. } => metadata.publish_placement(state),
             Command::ForgetTopic { .. } | Command::Group { .. } | Command::AgeGroups { .. } => {}
         }
         Ok(())
@@ -530,7 +532,7 @@ impl StateMachine {
         let own = self.proposals.node();
         let session = inner.state.sessions.get(&own).cloned();
         if self.shard == CATALOG {
-            self.metadata.publish(&inner.state);
+            self.metadata.publish(&inner.state)?;
         }
         drop(inner);
         if self.shard == CATALOG {
@@ -655,7 +657,7 @@ impl StateMachine {
                     "its topic {name} is not one of the cluster"
                 )));
             };
-            if parse_settings(&row.settings)?.1 != topic.options() {
+            if parse_settings(&row.settings)? != topic.definition() {
                 return Err(diverged(format_args!("its topic {name} has other options")));
             }
         }
@@ -673,10 +675,10 @@ pub(crate) fn match_topics(broker: &Broker, state: &State, metadata: &Metadata) 
         }
     }
     for (id, row) in &state.catalog.topics {
-        let (_, options) = parse_settings(&row.settings)?;
+        let topic = parse_settings(&row.settings)?;
         metadata.note_creation(*id);
-        broker.apply_creation(&row.name, *id, options)?;
-        broker.apply_alteration(&row.name, options)?;
+        broker.apply_creation(&row.name, &topic)?;
+        broker.apply_alteration(&row.name, &topic)?;
     }
     Ok(())
 }

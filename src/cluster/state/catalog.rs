@@ -2,9 +2,11 @@
 
 use crate::broker::{Broker, too_many_topics};
 
-use crate::cluster::types::Members;
+use crate::cluster::balance::{REPLICATION_FACTOR, Racks, ReplicaSets};
+use crate::cluster::types::{BrokerInfo, Members};
 use crate::coordinator::{self, Coordinator, FactsOf, Millis, TopicFacts};
-use crate::settings::TopicOptions;
+use crate::replication::{INITIAL_SHARD_COUNT, SHARD_COUNT_MAX};
+use crate::settings::TopicDefinition;
 use crate::{Error, Result};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -21,9 +23,17 @@ pub(crate) struct CatalogState {
     pub(crate) coordinator: LockedCoordinator,
     /// The clock of the groups. Only the leader advances it, and it stands while there is none.
     now: Millis,
-    /// By shard: the numbers of the brokers that should have a replica. A shard that is not
-    /// initialized yet is missing.
-    pub(crate) placement: BTreeMap<u32, BTreeSet<u32>>,
+    /// By shard: the numbers of the brokers that should have a replica. An initial shard is missing
+    /// until the founder of the cluster has initialized it.
+    pub(crate) placement: ReplicaSets,
+    /// The added shards that have not committed an entry yet, with their first members by node.
+    ///
+    /// Each of these nodes initializes the shard with the same members, so there can be only one
+    /// such Raft group, and any majority of them starts it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) starting: BTreeMap<u32, BTreeMap<u64, BrokerInfo>>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) racks: Racks,
     /// By the number of a broker: the `host:port` at which Kafka's clients reach it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) client_addresses: BTreeMap<u32, String>,
@@ -115,7 +125,7 @@ impl CatalogState {
         if self.topics.len() >= Broker::TOPICS_MAX {
             return Err(too_many_topics());
         }
-        let (id, options) = parse_settings(settings)?;
+        let TopicDefinition { id, options, .. } = self.parse_topic(settings)?;
         if let Some(other) = self.topics.get(&id) {
             bail!(
                 Conflict,
@@ -142,9 +152,10 @@ impl CatalogState {
         let id = self
             .find(name)
             .ok_or_else(|| error!(NotFound, "there is no topic {name}"))?;
-        let (new_id, options) = parse_settings(settings)?;
+        let new = self.parse_topic(settings)?;
+        let options = new.options;
         let row = self.topics.get_mut(&id).expect("it was found");
-        if row.settings != seen || new_id != id {
+        if row.settings != seen || new.id != id {
             bail!(
                 Conflict,
                 "somebody else has changed topic {name} at the same time: try again"
@@ -157,6 +168,12 @@ impl CatalogState {
                 row.partition_count
             );
         }
+        if new.shards.up_to(row.partition_count) != parse_settings(seen)?.shards {
+            bail!(
+                InvalidInput,
+                "the partitions of topic {name} cannot change their shards"
+            );
+        }
         let new = row.partition_count..options.partitions;
         row.partition_count = options.partitions;
         settings.clone_into(&mut row.settings);
@@ -165,6 +182,19 @@ impl CatalogState {
             coordinator.update_topics(facts_of, now);
         });
         Ok(())
+    }
+
+    /// Parses the settings file of a new or altered topic.
+    fn parse_topic(&self, settings: &str) -> Result<TopicDefinition> {
+        let topic = parse_settings(settings)?;
+        let (needed, present) = (topic.shards.shard_count(), shard_count(&self.placement));
+        if needed > present {
+            bail!(
+                InvalidInput,
+                "the topic needs {needed} shards, and the cluster has {present}"
+            );
+        }
+        Ok(topic)
     }
 
     pub(super) fn delete_topic(&mut self, name: &str, topic_id: u128) -> Result<()> {
@@ -232,11 +262,52 @@ impl CatalogState {
         Ok(())
     }
 
-    /// Forgets the client addresses and disconnects the group members of nodes that are not
-    /// among `members`.
+    pub(super) fn add_shards(
+        &mut self,
+        seen: u32,
+        founders: &[BTreeSet<u64>],
+        members: &Members,
+    ) -> Result<()> {
+        let conflict = || {
+            error!(
+                Conflict,
+                "the shards or the brokers have just changed: try again"
+            )
+        };
+        if seen != shard_count(&self.placement) {
+            return Err(conflict());
+        }
+        let is_valid = |nodes: &BTreeSet<u64>| (1..=REPLICATION_FACTOR).contains(&nodes.len());
+        if founders.len() > (SHARD_COUNT_MAX - seen) as usize || !founders.iter().all(is_valid) {
+            bail!(
+                InvalidInput,
+                "the shards are too many, or have the wrong count of replicas"
+            );
+        }
+        let member = |node: &u64| Some((*node, members.get_node(node)?.clone()));
+        let all = founders.iter().map(|it| it.iter().map(member).collect());
+        let all: Option<Vec<BTreeMap<_, _>>> = all.collect();
+        for (shard, first) in (seen + 1..).zip(all.ok_or_else(conflict)?) {
+            let brokers = first.values().map(|broker| broker.number).collect();
+            self.placement.insert(shard, brokers);
+            self.starting.insert(shard, first);
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_rack(&mut self, broker: u32, rack: Option<String>) {
+        match rack {
+            Some(rack) => self.racks.insert(broker, rack),
+            None => self.racks.remove(&broker),
+        };
+    }
+
+    /// Forgets the client addresses and racks, and disconnects the group members, of nodes that
+    /// are not among `members`.
     pub(super) fn forget_removed_nodes(&mut self, members: &Members) {
         let is_member = |number| members.nodes().any(|(_, broker)| broker.number == number);
         self.client_addresses.retain(|number, _| is_member(*number));
+        self.racks.retain(|number, _| is_member(*number));
         self.coordinator
             .lock()
             .disconnect(&|host| members.get_node(&host.node).is_none(), self.now);
@@ -254,8 +325,14 @@ impl CatalogState {
     }
 }
 
-/// Parses the settings file of a topic into its id and its options.
-pub(crate) fn parse_settings(settings: &str) -> Result<(u128, TopicOptions)> {
+/// The count of data shards in a cluster with this placement.
+pub(crate) fn shard_count(placement: &ReplicaSets) -> u32 {
+    let last = placement.keys().next_back();
+    last.map_or(0, |shard| *shard).max(INITIAL_SHARD_COUNT)
+}
+
+/// Parses the settings file of a topic.
+pub(crate) fn parse_settings(settings: &str) -> Result<TopicDefinition> {
     let invalid = |error: Error| error!(InvalidInput, "the settings of the topic: {error}");
-    TopicOptions::parse(settings.as_bytes()).map_err(invalid)
+    TopicDefinition::parse(settings.as_bytes()).map_err(invalid)
 }

@@ -227,6 +227,11 @@ impl State {
                 seen,
                 brokers,
             } => catalog.place(*shard, seen.as_ref(), brokers)?,
+            Command::AddShards { seen, founders } => {
+                catalog.add_shards(*seen, founders, self.members.membership())?
+            }
+            Command::StartShard { shard } => drop(catalog.starting.remove(shard)),
+            Command::SetRack { broker, rack } => catalog.set_rack(*broker, rack.clone()),
         }
         // Only an append has offsets.
         Ok(0..0)

@@ -2,10 +2,12 @@
 //! disks, new disks, and brokers that are removed. Links are cut in one direction or both, and
 //! frames are lost, late, doubled and out of order. Round trips take up to 300 ms. Replicas move
 //! meanwhile. Another cluster gets the address of a broker that is down. Bits flip in old records.
+//! Brokers of two versions work together, shards are added, and racks change.
 
 mod backups;
 mod events;
 mod groups;
+mod growth;
 mod healing;
 mod levels;
 mod neighbours;
@@ -15,6 +17,7 @@ mod reads;
 mod snapshots;
 mod transactions;
 
+use self::growth::{Deployment, create_on_all};
 use crate::broker::{Broker, BrokerOptions};
 use crate::clock::{Clock, Timestamp};
 use crate::cluster::backend::{Handle, NodeCell};
@@ -37,10 +40,10 @@ use crate::coordinator::{self, Commit, CommitEntry, CommitKind, Committed};
 use crate::disk::{Fault, Operation, SimDisk};
 use crate::partition::Partition;
 use crate::record::{Batch, FRAME_LEN, Record, TimestampSource};
-use crate::replication::{CATALOG, data_shards};
+use crate::replication::CATALOG;
 use crate::replication::{Command, Detached};
 use crate::schedule::Maintenance;
-use crate::settings::{Retention, TopicOptions};
+use crate::settings::{Retention, TopicDefinition, TopicOptions};
 use crate::support::{repeat, size};
 use crate::{Error, ErrorKind, Result};
 use openraft::AsyncRuntime;
@@ -257,9 +260,12 @@ impl Server {
 
     /// No fault of the random simulation sets a disk back, so no replica may claim to differ.
     fn assert_not_diverged(&self) {
-        let shards =
-            (CATALOG..=*data_shards().end()).filter_map(|shard| self.node.shards.get(shard));
-        let results = shards.map(|shard| shard.ensure_running());
+        let results = self
+            .node
+            .shards
+            .all()
+            .into_iter()
+            .map(|shard| shard.ensure_running());
         for result in results.chain(self.entered.get().cloned()) {
             if let Err(error) = result {
                 assert_ne!(error.kind(), ErrorKind::Diverged, "{error}");
@@ -433,24 +439,26 @@ type Worked = Arc<Mutex<BTreeSet<(u32, u64)>>>;
 type History = Arc<Mutex<Vec<Event>>>;
 type Servers = Arc<Mutex<BTreeMap<u32, Server>>>;
 
+/// The highest count of shards that a broker knows of.
+fn shard_count(servers: &BTreeMap<u32, Server>) -> u32 {
+    let placements = servers
+        .values()
+        .map(|it| it.node.context.metadata.placement());
+    placements.map(|it| it.shard_count()).max().unwrap_or(0)
+}
+
 /// What is still wrong: a broker that is missing, or a replica that has no vote yet.
 fn trouble(servers: &BTreeMap<u32, Server>, count: u32) -> Option<String> {
     let all: BTreeSet<u32> = (1..=count).collect();
-    let placement = servers
-        .values()
-        .next()?
-        .node
-        .context
-        .metadata
-        .placement()
-        .brokers;
-    if servers.len() != all.len() || placement.len() != data_shards().count() {
+    let placement = servers.values().next()?.node.context.metadata.placement();
+    let (placement, last_shard) = (&placement.brokers, shard_count(servers));
+    if servers.len() != all.len() || placement.len() != last_shard as usize {
         return Some(format!(
             "{} brokers run, and the shards are on {placement:?}",
             servers.len()
         ));
     }
-    (CATALOG..=*data_shards().end()).find_map(|shard| {
+    (CATALOG..=last_shard).find_map(|shard| {
         let brokers = placement.get(&shard).unwrap_or(&all);
         let metrics = |number: &u32| {
             let shard = servers.get(number)?.node.shards.get(shard)?;
@@ -484,6 +492,7 @@ struct World {
     pace: Pace,
     net: Net,
     count: u32,
+    deployment: Deployment,
     servers: Servers,
     /// Counts all processes, so that each has another seed.
     starts: u64,
@@ -507,7 +516,12 @@ struct Summary {
 impl World {
     /// Starts `count` brokers with empty disks. `starts` is the seed of the first process.
     async fn new(count: u32, pace: Pace, starts: u64) -> Self {
+        Self::deploy(count, pace, starts, Deployment::default()).await
+    }
+
+    async fn deploy(count: u32, pace: Pace, starts: u64, deployment: Deployment) -> Self {
         let mut world = Self {
+            deployment,
             pace,
             net: Net::default(),
             count,
@@ -528,8 +542,9 @@ impl World {
             member: BrokerInfo {
                 number,
                 address: address.clone(),
-                level: LEVEL,
+                level: self.deployment.level(number),
             },
+            rack: self.deployment.racks.get(&number).cloned(),
             cluster_name: Some("shop".to_owned()),
             transport: Arc::new(NetTransport(self.net.clone(), address)),
             peers: (1..=self.count).map(|number| number.to_string()).collect(),
@@ -570,8 +585,7 @@ impl World {
 
     /// Writes a checkpoint of each shard on a broker.
     fn checkpoint(&self, number: u32) {
-        for shard in CATALOG..=*data_shards().end() {
-            let replica = self.node(number).shards.get(shard).unwrap();
+        for replica in self.node(number).shards.all() {
             replica.machine.checkpoint().unwrap();
         }
     }
@@ -646,12 +660,11 @@ impl World {
                     })
                     .await;
             }
-            let settings = TopicOptions::new()
-                .partitions(PARTITIONS)
-                .to_text(self.topics);
+            let topic =
+                TopicDefinition::new(self.topics, TopicOptions::new().partitions(PARTITIONS));
             let _ = node
                 .context
-                .submit(Command::CreateTopic { name, settings })
+                .submit(create_on_all(&node, &name, topic))
                 .await;
         };
         let _ = Types::timeout(Duration::from_secs(1), renew).await;
@@ -659,7 +672,7 @@ impl World {
 
     /// Tries to move a replica. That is possible only if there are more brokers than replicas.
     async fn move_any_replica(&self) {
-        let [shard, source, target] = [*data_shards().end(), self.count, self.count]
+        let [shard, source, target] = [shard_count(&self.servers.lock()), self.count, self.count]
             .map(|last| 1 + below(last.into()) as u32);
         let _ = Types::timeout(
             Duration::from_secs(1),
@@ -763,6 +776,8 @@ impl World {
                 nap(5_000_000).await;
             }
             way => {
+                // Without this broker, the level of the cluster may rise.
+                self.deployment.upgrade(first);
                 if way == 12 {
                     let other = self.servers.lock()[&(first % self.count + 1)].node.clone();
                     let _ = Types::timeout(Duration::from_secs(10), other.controller.remove(first))
@@ -792,21 +807,21 @@ fn after_crash(disk: &SimDisk) -> SimDisk {
 async fn run(seed: u64) -> Summary {
     let (count, started) = (if seed % 4 == 3 { 5 } else { 3 }, Types::now());
     let pace = if seed % 8 < 4 { STORM } else { CALM };
-    let mut world = World::new(count, pace, seed << 20).await;
+    let mut world = World::deploy(count, pace, seed << 20, Deployment::any(count)).await;
     let servers = world.servers.clone();
     sleep(3000).await;
     let first = servers.lock()[&1].node.clone();
+    if world.deployment.old.is_empty() && below(4) == 0 {
+        first.controller.grow(4).await.unwrap();
+    }
     let topic = TopicOptions::new()
         .partitions(PARTITIONS)
         .segment_bytes_max(4 << 10);
     for (id, name, settings) in [
-        (1, "orders", topic),
+        (ORDERS, "orders", topic),
         (2, "visits", topic.retention(Retention::Bytes(1))),
     ] {
-        let create = Command::CreateTopic {
-            name: name.into(),
-            settings: settings.to_text(id),
-        };
+        let create = create_on_all(&first, name, TopicDefinition::new(id, settings));
         first.context.submit(create).await.unwrap();
     }
     drop(first);
@@ -840,6 +855,7 @@ async fn run(seed: u64) -> Summary {
         if below(3) == 0 {
             world.renew_topic().await;
         }
+        world.evolve().await;
         world.move_any_replica().await;
         world.disturb().await;
     }
@@ -930,7 +946,7 @@ fn states(servers: &BTreeMap<u32, Server>, shard: u32) -> Vec<crate::cluster::st
 }
 
 fn have_applied_the_same(servers: &BTreeMap<u32, Server>) -> bool {
-    (CATALOG..=*data_shards().end()).all(|shard| {
+    (CATALOG..=shard_count(servers)).all(|shard| {
         let states = states(servers, shard);
         states
             .iter()
@@ -940,7 +956,7 @@ fn have_applied_the_same(servers: &BTreeMap<u32, Server>) -> bool {
 
 fn compare_states(servers: &BTreeMap<u32, Server>) {
     servers.values().for_each(Server::assert_not_diverged);
-    for shard in CATALOG..=*data_shards().end() {
+    for shard in CATALOG..=shard_count(servers) {
         let states: BTreeSet<_> = states(servers, shard).iter().map(Wire::to_bytes).collect();
         assert_eq!(states.len(), 1, "the states of shard {shard} differ");
     }
@@ -1021,8 +1037,9 @@ fn clients_see_a_log_whatever_happens_to_the_brokers() {
     );
 }
 
-/// The id of the topic `orders`. Its partitions 0 and 1 belong to the shards 2 and 3.
-const ORDERS: u128 = 1;
+/// The id of the topic `orders`. Its partitions 0 and 1 belong to the shards 2 and 3, or to 4 and 1
+/// if it is created on four shards.
+const ORDERS: u128 = 1_200_007;
 
 fn create(name: &str, id: u128) -> Command {
     Command::CreateTopic {
@@ -1169,7 +1186,7 @@ impl World {
         sleep(300).await;
         let servers = self.servers.lock();
         for server in servers.values() {
-            (CATALOG..=*data_shards().end()).for_each(|shard| {
+            (CATALOG..=shard_count(&servers)).for_each(|shard| {
                 server
                     .node
                     .shards
@@ -1914,7 +1931,10 @@ fn a_broker_deletes_a_topic_that_a_crash_has_taken_from_its_state() {
         // As if it had applied the entry, and a power cut had taken that from its journal.
         world.servers.lock()[&3]
             .broker
-            .apply_creation("news", 3, TopicOptions::new().partitions(PARTITIONS))
+            .apply_creation(
+                "news",
+                &TopicDefinition::new(3, TopicOptions::new().partitions(PARTITIONS)),
+            )
             .unwrap();
         world.restart(&[3], SimDisk::after_kill).await;
         world

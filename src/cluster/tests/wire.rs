@@ -108,6 +108,15 @@ fn commands() -> Vec<Command> {
             seen: Some(BTreeSet::from([2])),
             brokers: BTreeSet::from([2, 3]),
         },
+        Command::AddShards {
+            seen: 3,
+            founders: vec![BTreeSet::from([2, 3])],
+        },
+        Command::StartShard { shard: 4 },
+        Command::SetRack {
+            broker: 1,
+            rack: Some("east".into()),
+        },
     ]
 }
 

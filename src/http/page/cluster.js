@@ -43,6 +43,8 @@ function clusterPage() {
     card("Brokers", table(brokers, (it) => `${it.number} ${it.address} ${it.is_alive}`, [
       ["Broker", (it) => String(it.number)],
       ["Address", (it) => it.address],
+      ["Rack", (it) => it.rack ?? "–", "wide"],
+      ["Level", (it) => String(it.level), "number wide"],
       ["State", brokerState],
       ["Round trip", roundTrip, "number wide"],
       ["Free space", (it) => show(it.free_bytes, formatBytes), "number"],

@@ -4,7 +4,7 @@ use super::neighbours::assert_says;
 use super::*;
 use crate::cluster::replica_log::ReplicaLog;
 use crate::record::place;
-use crate::replication::shard_for;
+
 use crate::settings::Compaction;
 
 /// What a client does in one of the histories.
@@ -61,13 +61,14 @@ impl World {
     }
 
     async fn delete_records(&self, before: u64) {
+        let orders = self.broker(1).topic("orders").unwrap();
         let command = Command::DeleteRecords {
-            topic_id: self.broker(1).topic("orders").unwrap().id(),
+            topic_id: orders.id(),
             partition: 0,
             before,
         };
         let node = self.node(1);
-        let proposals = node.context.proposals(shard_for(&command));
+        let proposals = node.context.proposals(orders.shard_of(0));
         proposals.submit(command, Arc::new(Detached)).unwrap();
         until("the records are deleted", || {
             self.log(1).log_start_offset() == before

@@ -6,7 +6,7 @@ use crate::cluster::raft::state_machine::initial_state;
 use crate::error::Reason;
 use crate::log::producer_state::tests::{idempotent, marker, transactional};
 use crate::record::{Condition, Outcome, SealedBatch};
-use crate::replication::shard_of;
+use crate::replication::INITIAL_SHARD_COUNT;
 use crate::{Durability, Isolation, Receipt, Records};
 
 impl World {
@@ -38,11 +38,11 @@ impl World {
     /// A broker that has just restarted has not.
     fn has_opened_its_shards(&self, number: u32) -> bool {
         let node = self.node(number);
-        (CATALOG..=*data_shards().end()).all(|shard| node.shards.get(shard).is_some())
+        (CATALOG..=INITIAL_SHARD_COUNT).all(|shard| node.shards.get(shard).is_some())
     }
 
     fn producer_ids(&self, number: u32) -> [Vec<i64>; 2] {
-        let shard = self.node(number).shards.get(shard_of(ORDERS, 0)).unwrap();
+        let shard = self.node(number).shards.get(2).unwrap();
         let in_state = shard.machine.state().shard.logs[&(ORDERS, 0)]
             .producers
             .describe();
@@ -189,7 +189,7 @@ fn all_replicas_forget_the_same_producers() {
             partition: 0,
             before: 2,
         };
-        let proposals = world.node(1).context.proposals(shard_of(ORDERS, 0)).clone();
+        let proposals = world.node(1).context.proposals(2).clone();
         proposals.submit(forget, Arc::new(Detached)).unwrap();
         sleep(1_000).await;
         for number in 1..=3 {
@@ -206,7 +206,7 @@ fn a_broker_that_founds_a_cluster_keeps_its_producers() -> Result<()> {
     let batch = transactional((1, 0, 0), &[("key", "value")]);
     log.append_sealed(batch, Durability::Durable, Condition::InTransaction(0))
         .wait()?;
-    let state = initial_state(&broker, shard_of(topic.id(), 0))?;
+    let state = initial_state(&broker, topic.shard_of(0))?;
     let found = state.shard.logs[&(topic.id(), 0)].producers.describe();
     assert_eq!((found.len(), found[0].transaction_start), (1, Some(0)));
     Ok(())

@@ -103,7 +103,7 @@ fn a_deposed_leader_calls_no_offset_out_of_range() {
         let world = World::with_orders().await;
         assert!(world.node(3).shards.get(2).unwrap().raft.is_leader());
         let (old, epoch) = (world.partition(3, "orders"), || {
-            world.broker(1).leaders().unwrap().of(ORDERS, 0).epoch
+            world.broker(1).leaders().unwrap().shards[&2].epoch
         });
         let epoch_before = epoch();
         world.cut_off(3);
@@ -111,7 +111,7 @@ fn a_deposed_leader_calls_no_offset_out_of_range() {
         let fetch = old.fetch(3, FetchLimits::about(1000));
         let offsets = old.offsets(OffsetQuery::Ends, Durability::Durable);
         sleep(2500).await;
-        let leader = |number| world.broker(number).leaders().unwrap().of(ORDERS, 0).leader;
+        let leader = |number| world.broker(number).leaders().unwrap().shards[&2].leader;
         assert_eq!(leader(3), None);
         assert!(matches!(leader(1), Some(1 | 2)) && epoch() > epoch_before);
         world.net.0.lock().cut.clear();
@@ -138,8 +138,8 @@ fn a_batch_passes_unchanged_through_a_broker_without_a_replica() {
         // Only the offset and the leader epoch are new.
         assert_eq!(fetched.batches[16..], batch[16..]);
         let [near, far] = [1, target].map(|number| world.broker(number).leaders().unwrap());
-        assert_eq!(near.of(ORDERS, 0), far.of(ORDERS, 0));
-        assert!(far.of(ORDERS, 0).leader.is_some());
+        assert_eq!(near.shards[&2], far.shards[&2]);
+        assert!(far.shards[&2].leader.is_some());
     });
 }
 
