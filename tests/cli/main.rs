@@ -21,3 +21,5 @@ mod streams;
 mod support;
 #[cfg(target_os = "linux")] // It needs `script` of util-linux.
 mod terminal;
+#[cfg(feature = "cluster")]
+mod upgrade;
