@@ -215,8 +215,15 @@ impl Broker {
     }
 
     pub(crate) fn apply_creation(&self, name: &str, definition: &TopicDefinition) -> Result<()> {
-        // All brokers have agreed on it.
-        match self.create_here(name, definition, usize::MAX) {
+        // All brokers have agreed on the topic, so neither a limit nor a file may prevent it.
+        let create = || self.create_here(name, definition, usize::MAX);
+        let created = match create() {
+            Err(error) if error.kind() == ErrorKind::InvalidInput && self.set_aside(name)? => {
+                create()
+            }
+            created => created,
+        };
+        match created {
             Err(error)
                 if error.kind() == ErrorKind::AlreadyExists
                     && self.topic(name)?.id() == definition.id => {}
@@ -226,6 +233,36 @@ impl Broker {
             result => drop(result?),
         }
         Ok(())
+    }
+
+    /// Renames a file or directory that has the name of a new topic, and is no topic. Returns
+    /// whether there was one.
+    fn set_aside(&self, name: &str) -> Result<bool> {
+        let (mut topics, directory) = (self.lock_topics_for(name)?, &self.inner.directory);
+        let names = self.inner.shared.with_files(|| directory.names())?;
+        // Some file systems ignore the case of letters.
+        let similar = names.iter().filter(|it| it.eq_ignore_ascii_case(name));
+        let Some(found) = similar.max_by_key(|it| *it == name) else {
+            return Ok(false);
+        };
+        if self.find_locked(found, &mut topics)?.is_some() {
+            return Ok(false);
+        }
+        // The name is ASCII, and may have nearly all of the 255 bytes that file systems allow.
+        let stem = &found[..found.len().min(200)];
+        let mut candidates = (1..).map(|number: u64| format!("{stem}~foreign-{number}"));
+        let new = candidates.find(|new| !names.iter().any(|it| it.eq_ignore_ascii_case(new)));
+        let new = new.expect("there are more candidates than names");
+        directory.rename(found, &new)?;
+        directory.sync()?;
+        drop(topics);
+        tracing::warn!(
+            target: "annals::cluster",
+            topic = name,
+            path = %directory.path().join(new).display(),
+            "renamed a file or directory that had the name of a new topic"
+        );
+        Ok(true)
     }
 
     pub(crate) fn apply_alteration(&self, name: &str, definition: &TopicDefinition) -> Result<()> {

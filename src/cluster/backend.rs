@@ -137,7 +137,7 @@ impl Backend for Handle {
         id: u128,
         options: TopicOptions,
     ) -> Result<Topic> {
-        // Once the brokers have agreed on a topic, each of them stops if it cannot create it.
+        // The other brokers can only rename such a file. This one can still refuse the topic.
         broker.ensure_no_foreign_file(name)?;
         let mut topic = TopicDefinition::new(id, options);
         self.spread_partitions(&mut topic, 0)?;

@@ -1369,8 +1369,9 @@ fn a_leader_whose_catalog_has_failed_is_replaced() {
     Runtime::with_seed(1).block_on(async {
         let world = World::with_orders().await;
         assert!(world.node(2).shards.get(1).unwrap().raft.is_leader());
-        // Broker 2 cannot create the topic, whose partition 0 belongs to shard 1.
-        world.disk(2).root().create("news").unwrap();
+        // Broker 2 never hears of the topic, whose partition 0 belongs to shard 1.
+        let catalog = world.node(2).shards.catalog();
+        catalog.stop(&error!(Io, "the disk has failed")).await;
         world
             .node(1)
             .context
@@ -1378,7 +1379,8 @@ fn a_leader_whose_catalog_has_failed_is_replaced() {
             .await
             .unwrap();
         world.append_to_all("news", 1).await;
-        assert!(world.node(2).shards.catalog().ensure_running().is_err());
+        let replica = world.node(2).shards.get(1).unwrap();
+        until("the leader stops", || replica.ensure_running().is_err()).await;
     });
 }
 

@@ -131,3 +131,29 @@ fn a_stopped_replica_and_a_failing_task_are_reported_once() {
         assert!(ongoing.iter().any(is_replication), "{ongoing:?}");
     });
 }
+
+#[test]
+fn a_foreign_file_with_the_name_of_a_new_topic_is_set_aside() {
+    Log::during(async |log| {
+        let world = World::with_orders().await;
+        let (one, two) = (world.disk(1).root(), world.disk(2).root());
+        for root in [&one, &two] {
+            root.create("news~foreign-1").unwrap();
+        }
+        one.create("news").unwrap();
+        two.create_directory("news")
+            .unwrap()
+            .create("notes")
+            .unwrap();
+        let context = &world.node(3).context;
+        context.submit(create("news", 3)).await.unwrap();
+        sleep(300).await;
+        world.append_to_all("news", 1).await;
+        world.assert_works().await;
+        log.assert_count(2, &["WARN", "renamed", "news~foreign-2"]);
+        one.open("news~foreign-2").unwrap();
+        let kept = two.open_directory("news~foreign-2").unwrap();
+        assert_eq!(kept.names().unwrap(), ["notes"]);
+        assert_eq!(world.broker(2).topics().unwrap(), ["news", "orders"]);
+    });
+}
