@@ -26,6 +26,7 @@ use crate::coordinator::{
 };
 use crate::error::{Reason, unless};
 use crate::health::Activity;
+use crate::log::OffsetQuery;
 use crate::partition::{Condition, Partition};
 use crate::receipt::{Durability, Receipt};
 use crate::record::{Marker, Outcome, SealedBatch, TopicPartition};
@@ -461,7 +462,7 @@ impl Broker {
         outcome: Outcome,
         leader_epoch: Option<u32>,
     ) -> Result<()> {
-        if outcome == Outcome::Committed && !self.is_replicated() {
+        if outcome == Outcome::Committed {
             self.abort_if_incomplete(id, producer).await?;
         }
         let decision = TransactionAction::End(producer, outcome);
@@ -486,12 +487,18 @@ impl Broker {
         let Some((key, partitions)) = open else {
             return Ok(());
         };
-        // A partition that cannot be opened deletes nothing. Its marker will report the error.
-        let is_incomplete = |partition: &&TopicPartition| {
-            let log = self.partition_if_exists(partition).ok().flatten();
-            log.is_some_and(|log| log.has_deleted_from_transaction(producer.id))
-        };
-        let Some(partition) = partitions.iter().find(is_incomplete) else {
+        let incomplete = self.find_incomplete(&partitions, producer.id).await;
+        // A client may have repeated its request at another broker meanwhile, and begun its next
+        // transaction. This request must not end that one.
+        let has_moved_on = self.read_transactions(|all| {
+            all.get(id)
+                .is_some_and(|it| it.producer == producer && it.key() != key)
+        })?;
+        if has_moved_on {
+            let error = error!(Unavailable, "the transaction has ended meanwhile");
+            return Err(error.because(Reason::ConcurrentTransaction));
+        }
+        let Some(partition) = incomplete else {
             return Ok(());
         };
         if let Err(error) = self.abort_or_finish(id, key).await {
@@ -504,6 +511,33 @@ impl Broker {
         );
         // As after a timeout, the producer needs a new epoch.
         Err(error.because(Reason::OldProducerEpoch))
+    }
+
+    /// Finds a partition that has deleted records of a producer's open transaction. In a cluster,
+    /// all leaders are asked at the same time.
+    ///
+    /// A partition that cannot answer deletes nothing either. Its marker will report the error.
+    async fn find_incomplete<'a>(
+        &self,
+        partitions: impl IntoIterator<Item = &'a TopicPartition>,
+        producer_id: i64,
+    ) -> Option<&'a TopicPartition> {
+        let ask = |partition| {
+            let log = self.partition_if_exists(partition).ok()??;
+            let query = OffsetQuery::TransactionStart(producer_id);
+            Some((partition, log.offsets(query, Durability::Written)))
+        };
+        let queries: Vec<_> = partitions.into_iter().filter_map(ask).collect();
+        for (partition, query) in queries {
+            if let Ok(offsets) = self.wait_for(query).await
+                && offsets
+                    .found
+                    .is_some_and(|(first, _)| first < offsets.log_start)
+            {
+                return Some(partition);
+            }
+        }
+        None
     }
 
     /// Ends a transaction for which a timer has fired.

@@ -485,7 +485,7 @@ impl Reads {
             // Negative timestamps have other meanings.
             OffsetQuery::Time(millis) => Some((address, millis.max(0))),
             OffsetQuery::MaxTimestamp => Some((address, MAX_TIMESTAMP)),
-            OffsetQuery::Ends | OffsetQuery::Last => None,
+            OffsetQuery::Ends | OffsetQuery::Last | OffsetQuery::TransactionStart(_) => None,
         });
         // In this order, so that none of these offsets is beyond a later one.
         let starts = self.list_offsets(node, ReadUncommitted, all(EARLIEST))?;
@@ -499,7 +499,8 @@ impl Reads {
             let offset = |list| Ok::<_, Error>(find(list)?.ok_or_else(unanswered)?.0);
             let (log_start, stable_end) = (offset(&starts)?, offset(&stable_ends)?);
             let found: Option<(u64, i64)> = match query {
-                OffsetQuery::Ends => None,
+                // Only a coordinator asks where a transaction starts.
+                OffsetQuery::Ends | OffsetQuery::TransactionStart(_) => None,
                 OffsetQuery::Time(_) | OffsetQuery::MaxTimestamp => find(&records)?,
                 OffsetQuery::Last => (stable_end > log_start).then(|| (stable_end - 1, -1)),
             };

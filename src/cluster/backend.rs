@@ -6,7 +6,7 @@ use crate::broker::{Alteration, Backend, Broker, Leaders};
 use crate::cluster::message::{Query, ReadRequest, ReadResponse};
 use crate::cluster::node::Node;
 use crate::cluster::replicas::poisoned;
-use crate::cluster::types::PROCESSES_LEVEL;
+use crate::cluster::types::{PROCESSES_LEVEL, TRANSACTION_START_LEVEL, ensure_reached};
 use crate::coordinator;
 use crate::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets};
 use crate::partition::{AtEnd, Condition, Partition, Route};
@@ -342,6 +342,13 @@ impl Route for ShardRoute {
     }
 
     fn offsets(&self, query: OffsetQuery) -> Receipt<Offsets> {
+        if let OffsetQuery::TransactionStart(_) = query
+            && let Ok(node) = node(&self.node)
+            && let level = node.context.metadata.placement().level
+            && let Err(error) = ensure_reached(level, TRANSACTION_START_LEVEL)
+        {
+            return Receipt::done(Err(error));
+        }
         self.read(Query::Offsets(query))
     }
 

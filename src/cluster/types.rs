@@ -29,6 +29,8 @@ pub(crate) const LEVEL: u32 = 3;
 pub(crate) const PROCESSES_LEVEL: u32 = 2;
 /// From this level on, there is the command `PurgeTombstones`.
 pub(crate) const PURGES_LEVEL: u32 = 2;
+/// From this level on, leaders answer the query `TransactionStart`.
+pub(crate) const TRANSACTION_START_LEVEL: u32 = 3;
 /// From this level on, there are added shards and racks, and leaders are balanced over all shards.
 pub(crate) const GROWTH_LEVEL: u32 = 3;
 

@@ -96,6 +96,9 @@ pub(crate) enum OffsetQuery {
     MaxTimestamp,
     /// The last record.
     Last,
+    /// The first record of the open transaction of this producer, even if it was deleted. It is
+    /// found without its timestamp.
+    TransactionStart(i64),
 }
 
 /// The answer to an [`OffsetQuery`].
@@ -240,6 +243,10 @@ impl Log {
             OffsetQuery::MaxTimestamp => lookup::latest(self)?,
             OffsetQuery::Last => lookup::last_record(self)?
                 .and_then(|records| records.last().map(|last| (last.offset(), last.timestamp()))),
+            OffsetQuery::TransactionStart(producer_id) => {
+                let first = self.producer_state.transaction_start(producer_id);
+                first.map(|first| (first, Timestamp::from_millis(0)))
+            }
         };
         let stable_end = self.bounds.stable_end(level);
         let (log_start, log_end) = (self.bounds.start(), self.bounds.visible_end(level));

@@ -968,15 +968,6 @@ impl Partition {
             Ok(log.producer_state.describe())
         })
     }
-
-    /// Whether this process's own log has deleted records of a producer's open transaction.
-    pub(crate) fn has_deleted_from_transaction(&self, producer_id: i64) -> bool {
-        let Target::Local(log) = &self.0 else {
-            return false;
-        };
-        let first = log.producer_state.transaction_start(producer_id);
-        first.is_some_and(|first| first < log.bounds.start())
-    }
 }
 
 /// Opening and closing.

@@ -303,3 +303,42 @@ fn transactions_are_whole_whatever_happens_to_the_brokers() {
         },
     );
 }
+
+#[test]
+fn a_transaction_whose_records_were_deleted_is_not_committed() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let job = Job {
+            id: "left".into(),
+            servers: world.servers.clone(),
+            is_over: Arc::default(),
+            outcomes: Mutex::default(),
+            last_epoch: Mutex::default(),
+        };
+        // The first transaction has offset 1 and its marker offset 2. The second one has offset 3.
+        let (producer, _) = job.init().await.unwrap();
+        let mut results = Vec::new();
+        for (sequence, before) in [(0, 1), (1, 4)] {
+            job.write(producer, sequence, 0, 0).await.unwrap();
+            sleep(300).await;
+            let log = world
+                .broker(2)
+                .topic("orders")
+                .unwrap()
+                .partition(0)
+                .unwrap();
+            let deletion = Command::DeleteRecords {
+                topic_id: ORDERS,
+                partition: 0,
+                before,
+            };
+            let proposals = world.node(2).context.proposals(2).clone();
+            proposals.submit(deletion, Arc::new(Detached)).unwrap();
+            until("they are deleted", || log.known_offsets().start == before).await;
+            let broker = world.broker(1);
+            let commit = broker.end_transaction(&job.id, producer, Outcome::Committed, None);
+            results.push(commit.await.map_err(|error| error.kind()));
+        }
+        assert_eq!(results, [Ok(()), Err(ErrorKind::Conflict)]);
+    });
+}
