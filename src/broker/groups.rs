@@ -10,6 +10,7 @@ use crate::record::TopicPartition;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Waker;
+use std::time::Duration;
 
 /// A group, as one consumer uses it. Only the methods that say so may wait for the network.
 pub(crate) trait GroupBackend: Send + Sync {
@@ -47,6 +48,11 @@ pub(crate) trait GroupBackend: Send + Sync {
         commit: Commit,
         records: BTreeMap<TopicPartition, LogRecords>,
     ) -> Result<Accepted>;
+
+    /// As [`Group::must_repeat`]. Only a coordinator in this process can say no.
+    fn must_repeat(&self, _commit: &Commit, _age: Duration) -> bool {
+        true
+    }
 
     /// Blocks until all commits that count are durable, and a member that has left is gone.
     fn flush(&self) -> Result<()>;
@@ -144,6 +150,10 @@ impl GroupBackend for OwnGroup {
         records: BTreeMap<TopicPartition, LogRecords>,
     ) -> Result<Accepted> {
         self.group.commit(commit, records)
+    }
+
+    fn must_repeat(&self, commit: &Commit, age: Duration) -> bool {
+        self.group.must_repeat(commit, age)
     }
 
     fn flush(&self) -> Result<()> {

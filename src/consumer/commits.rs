@@ -17,8 +17,9 @@ use crate::record::{RecordRef, TopicPartition};
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::Waker;
+use std::time::Duration;
 
 /// The commits of a consumer that need more attention.
 #[derive(Default)]
@@ -28,6 +29,8 @@ pub(super) struct Commits {
     /// The last commit that was sent to the cluster for each partition. If it fails, `close`
     /// returns its error.
     last: Mutex<BTreeMap<TopicPartition, (Committed, Arc<PendingCommit>)>>,
+    /// The last commit that was sent. Its lock is taken after that of `last`.
+    sent: Mutex<Option<SentCommit>>,
     /// The error of an automatic commit. The next automatic commit returns it.
     failure: Option<Error>,
     /// The cluster has not taken the start of the group, so it has to be committed again.
@@ -36,12 +39,40 @@ pub(super) struct Commits {
     is_start_unstored: bool,
 }
 
+/// A commit that was sent to the cluster. If the program repeats it, as after each poll without
+/// records, it need not be sent again.
+struct SentCommit {
+    commit: Commit,
+    at: Duration,
+    /// Weak, because a failure that the program has not seen is reported when it is dropped.
+    pending: Weak<PendingCommit>,
+}
+
+impl SentCommit {
+    /// The outcome of this commit, if it can stand for that of `commit`.
+    fn stand_in(
+        &self,
+        commit: &Commit,
+        group: &dyn GroupBackend,
+        now: Duration,
+    ) -> Option<Arc<PendingCommit>> {
+        let pending = self.pending.upgrade().filter(|_| self.commit == *commit)?;
+        let is_enough = match pending.peek() {
+            None => true,
+            Some(Ok(())) => !group.must_repeat(commit, now.saturating_sub(self.at)),
+            Some(Err(_)) => false,
+        };
+        is_enough.then_some(pending)
+    }
+}
+
 impl Consumer {
     /// Commits the positions of all partitions: everything that polls have returned.
     ///
     /// The commit counts at once, and in a cluster when its receipt is done. The receipt is done
     /// when the commit is durable, and so are the records before it. Many commits share a sync.
-    /// A commit that is refused for one partition changes no other partition.
+    /// A commit that is refused for one partition changes no other partition. A broker of a cluster
+    /// answers by itself if the same commit has succeeded in the last five seconds.
     ///
     /// To stop in the middle of a poll, use [`commit_through`](Self::commit_through), or read with
     /// a [`RecordStream`](crate::RecordStream), which commits only what was acknowledged.
@@ -144,14 +175,32 @@ impl Consumer {
         if commit.entries.is_empty() {
             return Ok(Accepted::Applied(Ok(Receipt::done(Ok(())))));
         }
-        let entries = commit.entries.clone();
-        // Threads may share the consumer. The lock keeps `last` in the order of the commits.
+        let group = self.group()?;
+        if !self.options.broker.is_replicated() {
+            return group.clone().commit(commit, records);
+        }
+        // Threads may share the consumer. The locks keep these in the order of the commits.
         let mut last = self.commits.last.lock();
-        let accepted = self.group()?.clone().commit(commit, records)?;
+        let mut sent = self.commits.sent.lock();
+        let now = self.options.broker.clock().now();
+        if let Some(pending) = sent
+            .as_ref()
+            .and_then(|it| it.stand_in(&commit, &**group, now))
+        {
+            return Ok(Accepted::InFlight(pending));
+        }
+        *sent = None;
+        let accepted = group.clone().commit(commit.clone(), records)?;
         if let Accepted::InFlight(pending) = &accepted {
-            for entry in entries {
+            for entry in commit.entries.clone() {
                 last.insert(entry.partition, (entry.committed, pending.clone()));
             }
+            let pending = Arc::downgrade(pending);
+            *sent = Some(SentCommit {
+                commit,
+                at: now,
+                pending,
+            });
         }
         Ok(accepted)
     }
@@ -443,6 +492,7 @@ impl Consumer {
     /// failed, the consumer could not repeat it anyway.
     pub(super) fn forget_lost_commits(&self) {
         let mut last = self.commits.last.lock();
+        *self.commits.sent.lock() = None;
         last.retain(|partition, (_, pending)| match pending.peek() {
             None => true,
             Some(Err(error))

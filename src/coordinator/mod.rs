@@ -262,6 +262,16 @@ impl Coordinator {
         Ok(())
     }
 
+    /// Whether a commit would succeed, and would change no offset.
+    pub(crate) fn has_already(&self, commit: &Commit, facts_of: FactsOf<'_>) -> bool {
+        let is_stored = |entry: &CommitEntry| {
+            self.offsets.get(&commit.group, &entry.partition) == Some(&entry.committed)
+        };
+        commit.entries.iter().all(is_stored)
+            && (commit.member.is_some() || self.ensure_no_members(&commit.group).is_ok())
+            && self.accepted_entries(commit, facts_of).is_ok()
+    }
+
     /// Checks the entries of a commit, and returns those that count.
     ///
     /// If a partition has several, only the last one counts. The store relies on one event for each

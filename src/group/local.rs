@@ -5,7 +5,7 @@ use super::{Assignor, Groups, LogRecords, Submitted};
 use crate::Result;
 use crate::coordinator::{
     Command, Commit, CommitKind, Committed, CommittedOffset, Event, MemberId, Members, Presence,
-    Targets,
+    Targets, TopicFacts,
 };
 use crate::health::{Activity, Monitor};
 use crate::receipt::{Pending, Receipt};
@@ -19,6 +19,11 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
+use std::time::Duration;
+
+/// In a cluster, an unchanged commit is sent again after this time. It is half of the silence after
+/// which members lose their partitions, so a broker that is cut off confirms no commit wrongly.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A group that is in use in this process.
 pub(crate) struct Group {
@@ -204,6 +209,31 @@ impl Group {
         }
         let effects = self.groups.apply(&command, records)?;
         Ok(Accepted::Applied(self.groups.deliver_and_store(effects)))
+    }
+
+    /// Whether a cluster needs to hear again of a commit that has succeeded, `age` after it was sent.
+    ///
+    /// It does if the offsets have changed since, or the sender has lost its right to commit, as
+    /// far as this broker knows. It also does now and then, because a commit proves the membership,
+    /// and keeps the offsets of a group without members from expiring.
+    pub(crate) fn must_repeat(&self, commit: &Commit, age: Duration) -> bool {
+        let groups = &self.groups;
+        if age >= RENEWAL_INTERVAL.min(groups.offsets_retention / 8) {
+            return true;
+        }
+        let coordinator = groups.coordinator.lock();
+        // The offsets of a deleted topic are removed with it, so a stored offset proves its topic.
+        let facts_of = |name: &str| {
+            let entry = commit
+                .entries
+                .iter()
+                .find(|it| *it.partition.topic == *name)?;
+            Some(TopicFacts {
+                id: entry.committed.topic_id,
+                partition_count: u32::MAX,
+            })
+        };
+        !coordinator.has_already(commit, &facts_of)
     }
 
     /// Blocks until all commits of the group that count are durable. In a cluster they already are.

@@ -116,7 +116,6 @@ pub(crate) struct Groups {
     topics: Box<dyn Topics>,
     timer: Arc<Schedule>,
     /// A group without members is forgotten after this time.
-    #[cfg(feature = "cluster")]
     pub(crate) offsets_retention: Duration,
     /// In a cluster, this is a part of the catalog's state, and only the catalog changes it.
     coordinator: Arc<Mutex<Coordinator>>,
@@ -182,7 +181,6 @@ impl Groups {
         Arc::new(Self {
             topics: Box::new(topics),
             timer,
-            #[cfg(feature = "cluster")]
             offsets_retention,
             log: OffsetLog::new(upkeep, offsets_retention, coordinator.clone()),
             coordinator,

@@ -479,6 +479,8 @@ fn commits_in_an_outage_are_not_taken_for_stored() {
     });
     old.commit().wait().unwrap();
     wait_for("partition", || (partitions_of(&mut new) == 1).then_some(()));
+    // For five seconds, the last commit stands for an unchanged one.
+    thread::sleep(Duration::from_secs(5));
     // The other brokers may have another offset by now. The start fails together with this commit.
     old.commit().wait().unwrap_err();
     assert_eq!(new.committed(("orders", 0)).unwrap(), None);

@@ -483,7 +483,7 @@ fn a_removed_member_does_not_bring_back_offsets_that_are_gone() {
         old.commit().await.unwrap();
         world.hold_back(true);
         let (late, forget) = (
-            old.commit(),
+            old.commit_offsets([(("orders", 0), 0)]),
             Command::AgeGroups {
                 millis: 0,
                 retention: 0,
@@ -552,5 +552,42 @@ fn a_member_forgets_the_commits_of_partitions_that_it_has_lost() {
             .unwrap();
         assert_eq!(poll([&mut member]).await, [0]);
         assert_eq!(Arc::strong_count(&name), 1);
+    });
+}
+
+#[test]
+fn an_unchanged_commit_goes_to_the_other_brokers_only_if_they_need_it() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        // Whether some commits in a row have added an entry to the catalog.
+        let is_sent = async |consumer: &Consumer| {
+            let count = || world.leader(CATALOG).machine.state().digest().count;
+            let before = count();
+            for receipt in [(); 3].map(|()| consumer.commit()) {
+                receipt.await.unwrap();
+            }
+            assert!(count() <= before + 1);
+            count() > before
+        };
+        let mut assigned = world.assigned(2);
+        assert_eq!(poll([&mut assigned]).await, [1]);
+        assert!(is_sent(&assigned).await);
+        assert!(!is_sent(&assigned).await);
+        world.pass(5 * SECOND).await;
+        assert!(is_sent(&assigned).await);
+        // Another consumer has changed them.
+        let other = world.assigned(1).commit_offsets([(("orders", 0), 0)]);
+        other.await.unwrap();
+        sleep(300).await;
+        assert!(is_sent(&assigned).await);
+
+        let mut member = world.member(2);
+        poll([&mut member]).await;
+        assert!(is_sent(&member).await);
+        world.pass(4 * SECOND).await;
+        assert!(!is_sent(&member).await);
+        world.disconnect(2).await;
+        sleep(300).await;
+        assert_eq!(member.commit().await.unwrap_err().kind(), ErrorKind::Fenced);
     });
 }
