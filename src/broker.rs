@@ -177,7 +177,7 @@ impl BrokerOptions {
         /// [`offsets_have_expired`](crate::Consumer::offsets_have_expired).
         ///
         /// A consumer that uses `assign` is no member. Its offsets are kept for this time after its
-        /// last commit, even while it still runs.
+        /// last commit, even while it still runs. In a cluster, the longest time of all brokers counts.
         ///
         #[doc = setter_example!()]
         /// // Each visitor of a web page gets a group of its own.

@@ -75,6 +75,8 @@ pub(crate) struct Context {
     /// Counts the starts of this node, this one included.
     pub(crate) session: u64,
     pub(crate) options: NodeOptions,
+    /// The broker's option with this name.
+    pub(crate) offsets_retention: Duration,
     /// The directory `~cluster`.
     pub(crate) directory: Arc<dyn Directory>,
     pub(crate) rpc: Arc<Rpc>,
@@ -118,6 +120,7 @@ impl Context {
             damage: DamageList::new(number, metadata.clone()),
             tasks: Arc::new(Tasks::new(number)),
             options,
+            offsets_retention: broker.groups_here().offsets_retention,
             broker: broker.downgrade(),
             metadata,
             proposal_queues,

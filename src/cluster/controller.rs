@@ -609,12 +609,7 @@ impl Controller {
     /// Adds the elapsed time to the age of groups without members, so that their offsets expire.
     /// This uses the monotonic clock, and not the time of day.
     fn age_groups(&self, aged_at: &mut InstantOf<Types>) -> Result<()> {
-        let retention = self
-            .context
-            .broker
-            .upgrade()?
-            .groups_here()
-            .offsets_retention;
+        let retention = self.statuses.offsets_retention();
         let (now, millis) = (Types::now(), |duration: Duration| {
             duration.as_millis().try_into().unwrap_or(u64::MAX)
         });

@@ -14,6 +14,7 @@ use crate::record::AbortedTransaction;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -186,6 +187,9 @@ pub(crate) struct BrokerStatus {
     pub(crate) free_bytes: Option<u64>,
     /// Whether appends have to be refused for lack of space.
     pub(crate) is_full: bool,
+    /// The broker's option `offsets_retention`. Brokers before level 3 do not tell it.
+    #[serde(default)]
+    pub(crate) offsets_retention: Duration,
     /// By the number of the shard.
     pub(crate) replicas: BTreeMap<u32, ReplicaStatus>,
 }

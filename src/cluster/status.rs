@@ -173,7 +173,7 @@ impl Statuses {
         }
     }
 
-    fn own_status(&self) -> BrokerStatus {
+    pub(super) fn own_status(&self) -> BrokerStatus {
         let context = &self.context;
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
         let replicas = self.shards.all().into_iter();
@@ -183,6 +183,7 @@ impl Statuses {
             member: context.options.member.clone(),
             free_bytes: context.space.free_bytes(),
             is_full: context.space.is_full(),
+            offsets_retention: context.offsets_retention,
             replicas: replicas
                 .map(|shard| (shard.number, self.replica_status(&shard)))
                 .collect(),
@@ -338,6 +339,14 @@ impl Statuses {
              its disk: delete records or topics, or give it more space"
         );
         Err(Error::new(ErrorKind::NoSpace, message))
+    }
+
+    /// The longest `offsets_retention` of the brokers. So it does not matter which one leads, and a
+    /// wrong option on one broker deletes nothing.
+    pub(crate) fn offsets_retention(&self) -> Duration {
+        let heard = self.heard.lock();
+        let others = heard.values().map(|heard| heard.status.offsets_retention);
+        others.fold(self.context.offsets_retention, Duration::max)
     }
 
     /// The addresses of the other brokers whose replica of a shard has proved to be the same as the

@@ -591,3 +591,18 @@ fn an_unchanged_commit_goes_to_the_other_brokers_only_if_they_need_it() {
         assert_eq!(member.commit().await.unwrap_err().kind(), ErrorKind::Fenced);
     });
 }
+
+#[test]
+fn the_longest_retention_of_offsets_counts_on_all_brokers() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let (leader, other) = (world.node(1), world.node(2));
+        assert_eq!(leader.statuses.offsets_retention(), 600 * SECOND);
+        // As if broker 2 had been started again without the option.
+        let mut status = other.statuses.own_status();
+        status.offsets_retention = Duration::MAX;
+        let status = Wire::from_bytes(&status.to_bytes()).unwrap();
+        leader.statuses.respond(status);
+        assert_eq!(leader.statuses.offsets_retention(), Duration::MAX);
+    });
+}
