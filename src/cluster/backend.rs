@@ -367,4 +367,11 @@ impl Route for ShardRoute {
     fn timeout(&self) -> Duration {
         self.timeout
     }
+
+    fn refresh_timeout(&self) -> Duration {
+        let of_node = |node: Arc<Node>| node.context.timing().refresh_timeout();
+        node(&self.node)
+            .map_or(Duration::ZERO, of_node)
+            .min(self.timeout)
+    }
 }

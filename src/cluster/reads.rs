@@ -15,7 +15,7 @@ use crate::cluster::status::Statuses;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{Types, on_disk};
 use crate::log::{FetchLimits, Log, LogReader, Offsets};
-use crate::partition::{AtEnd, REFRESH_TIMEOUT, REPLICA_LEVEL};
+use crate::partition::{AtEnd, REPLICA_LEVEL};
 use crate::receipt::{Pending, Receipt};
 
 use crate::wait::Watermark;
@@ -152,7 +152,9 @@ impl Reads {
             }
             let waited = Types::now() - start;
             // The caller has not given up yet, so that its next call need not wait again.
-            if matches!(request.query, Query::Offsets(_)) && waited >= REFRESH_TIMEOUT * 3 / 4 {
+            if matches!(request.query, Query::Offsets(_))
+                && waited >= self.context.timing().refresh_timeout() * 3 / 4
+            {
                 has_marked |= self.stalled.lock().insert(shard);
             }
             let is_wanted = has_marked || Arc::strong_count(&read.response) > 1;

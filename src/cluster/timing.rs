@@ -57,6 +57,12 @@ impl Timing {
         5 * self.unit()
     }
 
+    /// How long a call waits for a leader if it can do with the last known offsets. That is enough
+    /// for an election. The default is 2 seconds.
+    pub(crate) fn refresh_timeout(self) -> Duration {
+        20 * self.unit()
+    }
+
     /// The time allowed for sending `bytes`. A link has to carry 100 kB in a round trip.
     pub(crate) fn transfer_time(self, bytes: usize) -> Duration {
         let round_trips = bytes as f64 / 100_000.0;

@@ -14,7 +14,7 @@ pub use reader::Reader;
 #[cfg(any(feature = "cluster", feature = "client"))]
 pub(crate) use routed::AtEnd;
 #[cfg(feature = "cluster")]
-pub(crate) use routed::{REFRESH_TIMEOUT, REPLICA_LEVEL};
+pub(crate) use routed::REPLICA_LEVEL;
 pub(crate) use routed::{ROOM_TIMEOUT, Route};
 
 use crate::disk::{Directory, RealDirectory};
@@ -497,7 +497,8 @@ impl Partition {
     /// The offset that the next record gets.
     ///
     /// In a cluster, this asks the leader, so it covers all records that any broker has
-    /// acknowledged. If no leader responds within two seconds, it returns the last known end.
+    /// acknowledged. If no leader responds in the time of an election, by default two seconds, it
+    /// returns the last known end.
     ///
     #[doc = example!(abc)]
     /// assert_eq!(log.log_end_offset(), 3);

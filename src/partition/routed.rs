@@ -28,9 +28,8 @@ use std::time::Duration;
 
 /// An append waits this long while too many records are queued for the leader.
 pub(crate) const ROOM_TIMEOUT: Duration = Duration::from_secs(60);
-/// A call that can do with the last known offsets waits this long for the leader. That is enough
-/// for an election.
-pub(crate) const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The default of [`Route::refresh_timeout`].
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// A replica has only records that are on the disks of a majority. So it is read at this level,
 /// which never waits for its own disk.
 pub(crate) const REPLICA_LEVEL: Durability = Durability::Written;

@@ -606,3 +606,15 @@ fn the_longest_retention_of_offsets_counts_on_all_brokers() {
         assert_eq!(leader.statuses.offsets_retention(), Duration::MAX);
     });
 }
+
+#[test]
+fn a_commit_beyond_the_known_end_is_not_out_of_range_without_a_leader() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let consumer = world.assigned(2);
+        world.cut_off(2);
+        world.append_to_all("orders", 4).await;
+        let commit = consumer.commit_offsets([(("orders", 0), 5)]);
+        assert_eq!(commit.await.unwrap_err().kind(), ErrorKind::Unavailable);
+    });
+}
