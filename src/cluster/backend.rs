@@ -55,7 +55,7 @@ impl Observer {
 
     /// Fails if a replica has stopped, so that the broker has to be opened again.
     pub(crate) fn ensure_running(&self) -> Result<()> {
-        self.0.shards.ensure_running()
+        self.0.shards.ensure_recoverable()
     }
 
     pub(crate) fn ensure_ready(&self) -> Result<()> {
@@ -320,7 +320,7 @@ impl Route for ShardRoute {
     fn replica(&self) -> Result<Option<Arc<Log>>> {
         let shards = &node(&self.node)?.shards;
         if !shards.has_replica(self.shard) || shards.has_diverged(self.shard) {
-            let failure = shards.failure(self.shard);
+            let failure = shards.lasting_failure(self.shard);
             return failure.map_or(Ok(None), |error| Err(poisoned(&error)));
         }
         let log = self.topic.upgrade()?.log(self.partition);

@@ -426,7 +426,7 @@ impl Controller {
     }
 
     /// Whether a majority of a shard's replicas follows its leader.
-    async fn has_majority(&self, number: u32) -> bool {
+    pub(crate) async fn has_majority(&self, number: u32) -> bool {
         // No replica has the id 0. So removing it changes nothing, but it needs a majority.
         if let Some(shard) = self
             .shards

@@ -194,8 +194,9 @@ pub(crate) struct BrokerStatus {
     pub(crate) replicas: BTreeMap<u32, ReplicaStatus>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplicaStatus {
+    /// 0 if the replica could not be opened.
     pub(crate) id: u64,
     pub(crate) term: u64,
     /// Whether the replica has caught up once, and has proved to be the same as the leader's.

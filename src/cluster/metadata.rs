@@ -4,7 +4,6 @@
 //! before it has applied the creation of the record's topic. The data shard then waits for the
 //! catalog.
 
-use crate::Result;
 use crate::broker::Broker;
 use crate::cluster::balance::{Racks, ReplicaSets, balanced_leaders, leaders_in_turn};
 use crate::cluster::replica_log::ReplicaLog;
@@ -13,6 +12,7 @@ use crate::cluster::state::catalog::{parse_settings, shard_count};
 use crate::cluster::types::{BrokerInfo, GROWTH_LEVEL};
 use crate::settings::TopicDefinition;
 use crate::wait::Watermark;
+use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -35,6 +35,9 @@ pub(crate) struct Metadata {
     len: AtomicU64,
     is_closed: AtomicBool,
 }
+
+/// Marks an error with the partition whose files are damaged.
+pub(crate) struct InPartition(pub(crate) (u128, u32));
 
 /// Which brokers should have replicas of the data shards, and what all brokers support.
 #[derive(Default)]
@@ -221,6 +224,9 @@ impl Metadata {
         match open().and_then(|log| act(&log)) {
             // The topic was deleted meanwhile.
             Err(_) if self.name(topic_id).is_none() => Ok(None),
+            Err(error) if error.kind() == ErrorKind::Corrupt => {
+                Err(error.attach(InPartition((topic_id, partition))))
+            }
             result => result.map(Some),
         }
     }

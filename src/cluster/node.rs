@@ -215,7 +215,12 @@ impl Node {
                 self.replicas.open_shard(number).await?;
             }
             Types::sleep(RETRY_PAUSE).await;
-            self.shards.ensure_running()?;
+            self.shards.ensure_recoverable()?;
+            match self.shards.ensure_running() {
+                // The caller should hear of this now, and not after `open_timeout`.
+                Err(error) if error.kind() == ErrorKind::NoSpace => return Err(error),
+                _ => {}
+            }
         }
         self.context.spawn(self.replicas.clone().maintain());
         if self.context.broker.upgrade()?.disk_bytes_max() < u64::MAX {
@@ -249,7 +254,7 @@ impl Node {
             .wait_for_placement(|it| it.level >= GROWTH_LEVEL)
             .await;
         while metadata.placement().racks.get(&broker) != rack.as_ref()
-            && self.shards.ensure_running().is_ok()
+            && self.shards.ensure_recoverable().is_ok()
         {
             let rack = rack.clone();
             let command = crate::replication::Command::SetRack { broker, rack };

@@ -1,17 +1,20 @@
 //! The life of a replica on this broker: it is opened, joins its shard, catches up, is compared
-//! with the leader, and is deleted when the broker no longer needs it.
+//! with the leader, and is deleted when the broker no longer needs it. If it stops because the disk
+//! is full or its files are damaged, the broker recovers it.
 
 use crate::broker::Broker;
 use crate::cluster::context::{Context, MAINTENANCE_INTERVAL, RETRY_PAUSE};
 use crate::cluster::controller::Controller;
 use crate::cluster::events::watch_shard;
 use crate::cluster::message::Request;
+use crate::cluster::metadata::InPartition;
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::raft::state_machine::initial_state;
 use crate::cluster::replica_log::ReplicaLog;
 use crate::cluster::router::Router;
 use crate::cluster::shard::Shard;
-use crate::cluster::shards::Shards;
+use crate::cluster::shards::{Shards, Stop};
+use crate::cluster::space::Room;
 use crate::cluster::state::State;
 use crate::cluster::status::Statuses;
 use crate::cluster::transport::Lane;
@@ -21,7 +24,9 @@ use crate::error::unless;
 use crate::log::Log;
 use crate::replication::{CATALOG, Command, diverged};
 use crate::{Activity, Error, ErrorKind, Result};
+use openraft::alias::InstantOf;
 use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -43,6 +48,14 @@ pub(crate) struct Replicas {
     router: Arc<Router>,
     controller: Arc<Controller>,
     statuses: Arc<Statuses>,
+    /// By shard: the last attempt to recover its replica.
+    attempts: Mutex<BTreeMap<u32, Attempt>>,
+}
+
+struct Attempt {
+    at: InstantOf<Types>,
+    /// The least free space of the disk since then.
+    free_bytes_min: Option<u64>,
 }
 
 impl Replicas {
@@ -59,6 +72,7 @@ impl Replicas {
             router,
             controller,
             statuses,
+            attempts: Mutex::default(),
         }
     }
 
@@ -85,9 +99,12 @@ impl Replicas {
                 .contains(&self.context.options.member.number)
     }
 
-    /// Opens a shard, if this broker needs it.
+    /// Opens a shard if this broker needs it, and recovers it if it has stopped.
     pub(crate) async fn open_shard(self: &Arc<Self>, number: u32) -> Result<()> {
-        if !self.shards.has_replica(CATALOG) {
+        if !self.recover(CATALOG).await?
+            || !self.shards.has_replica(CATALOG)
+            || !self.recover(number).await?
+        {
             return Ok(());
         }
         let placement = self.context.metadata.placement();
@@ -133,7 +150,13 @@ impl Replicas {
                 }
                 Ok(state)
             };
-            let shard = Shard::open(&self.context, number, id, first).await?;
+            let shard = match Shard::open(&self.context, number, id, first).await {
+                Err(error) if error.kind() == ErrorKind::Corrupt => {
+                    self.shards.note_failure(number, Stop::new(number, error));
+                    return Ok(());
+                }
+                opened => opened?,
+            };
             self.shards.insert(shard.clone());
             self.spawn_tasks(&shard);
         }
@@ -413,46 +436,213 @@ impl Replicas {
         let machine = shard.machine.clone();
         on_disk(move || machine.compare_digest(digest)).await
     }
+}
 
-    /// Fails the commands that have timed out, and all commands and readers of stopped replicas.
+/// Replicas that have stopped.
+impl Replicas {
+    /// Fails the commands that have timed out, and keeps users away from stopped replicas.
     pub(crate) async fn watch_failures(self: Arc<Self>) {
-        let mut stopped_at = BTreeMap::new();
+        let mut handled_at = BTreeMap::new();
         loop {
             self.context.tick().await;
             if self.context.is_stopped() {
                 // The node is shutting down, so its stopped replicas are no failure.
                 return;
             }
-            if self.shards.failure(CATALOG).is_some() {
+            if self.shards.lasting_failure(CATALOG).is_some() {
                 self.context.metadata.close();
             }
+            let had_failures = !handled_at.is_empty();
             for (number, proposals) in (CATALOG..).zip(self.context.proposal_queues()) {
                 if let Some(error) = self.shards.failure(number) {
-                    let now = Types::now();
-                    if stopped_at
-                        .get(&number)
-                        .is_none_or(|at| now - *at > MAINTENANCE_INTERVAL)
-                    {
-                        if stopped_at.insert(number, now).is_none() {
-                            self.report_stop(number, &error);
-                        }
-                        let (replicas, error) = (self.clone(), error.clone());
-                        // Readers of these partitions would otherwise wait for ever. An error means
-                        // that the broker is closed.
-                        drop(Types::spawn(async move {
-                            drop(on_disk(move || replicas.stop_partitions(number, &error)).await)
-                        }));
+                    let (now, last) = (Types::now(), handled_at.get(&number).copied());
+                    if last.is_none() {
+                        self.report_stop(number, &error);
                     }
-                    proposals.close(error);
+                    // Partitions may be opened later, so they are looked at again now and then.
+                    let is_due = last.is_none_or(|at| now - at > MAINTENANCE_INTERVAL);
+                    if is_due {
+                        handled_at.insert(number, now);
+                    }
+                    match self.shards.lasting_failure(number) {
+                        Some(error) => {
+                            proposals.close(error.clone());
+                            if is_due {
+                                let error = poisoned(&error);
+                                self.for_open_logs(number, move |log| ReplicaLog(log).stop(&error));
+                            }
+                        }
+                        None => self.suspend(number, error, is_due),
+                    }
+                } else {
+                    handled_at.remove(&number);
                 }
                 proposals.fail_overdue(PROPOSAL_TIMEOUT, || self.statuses.latest().problems());
+            }
+            if had_failures
+                && handled_at.is_empty()
+                && let Ok(broker) = self.context.broker.upgrade()
+            {
+                broker.monitor().succeeded(Activity::Replication);
             }
         }
     }
 
+    /// Takes a replica out of use until it is recovered, so that readers turn to the leader.
+    fn suspend(&self, number: u32, error: Error, must_wake_readers: bool) {
+        let Some(shard) = self.shards.get(number) else {
+            return;
+        };
+        let was_ready = number != CATALOG && shard.is_ready.swap(false, Ordering::AcqRel);
+        if was_ready || must_wake_readers {
+            self.for_open_logs(number, |log| log.bounds.wake_all());
+        }
+        if shard.metrics().running_state.is_ok() {
+            // It may lead, and could not apply the next entry if the catalog has stopped.
+            self.context.spawn(async move { shard.stop(&error).await });
+        }
+    }
+
+    /// Calls `act` in the background with each log of a shard that is open.
+    fn for_open_logs(&self, shard: u32, act: impl Fn(Arc<Log>) + Send + 'static) {
+        let broker = self.context.broker.clone();
+        let work = move || {
+            // An error means that the broker is closed.
+            let logs = broker.upgrade().and_then(|it| open_logs(&it, shard));
+            logs.into_iter().flatten().for_each(act);
+        };
+        drop(Types::spawn(on_disk(work)));
+    }
+
+    /// Tries to recover a replica, if it has stopped and an attempt is due. Returns `false` if it
+    /// is still stopped.
+    async fn recover(self: &Arc<Self>, number: u32) -> Result<bool> {
+        let Some(Stop { error, is_lasting }) = self.shards.stop_of(number) else {
+            return Ok(true);
+        };
+        if is_lasting || !self.begin_attempt(number, &error) {
+            return Ok(false);
+        }
+        let result = match self.shards.get(number) {
+            Some(stopped) if error.kind() == ErrorKind::NoSpace => self.resume(&stopped).await,
+            _ => self.discard(number, error).await,
+        };
+        result.map(|()| self.shards.stop_of(number).is_none())
+    }
+
+    /// Whether the next attempt to recover from `error` is due.
+    fn begin_attempt(&self, number: u32, error: &Error) -> bool {
+        let (space, at) = (&self.context.space, Types::now());
+        let free_bytes = space.free_bytes();
+        let mut attempts = self.attempts.lock();
+        if let Some(last) = attempts.get_mut(&number) {
+            last.free_bytes_min = last.free_bytes_min.min(free_bytes);
+            // A replica that votes on a full disk makes appends fail, so it must not return in
+            // vain. But a little room may be enough for it to apply a deletion.
+            let has_room = space.room() != Room::Full || free_bytes > last.free_bytes_min;
+            let is_waiting = error.kind() == ErrorKind::NoSpace && !has_room;
+            if is_waiting || at - last.at < self.context.timing().liveness_timeout() {
+                return false;
+            }
+        }
+        let free_bytes_min = free_bytes;
+        attempts.insert(number, Attempt { at, free_bytes_min });
+        true
+    }
+
+    /// Lets a replica go on that has stopped because the disk was full.
+    async fn resume(self: &Arc<Self>, stopped: &Shard) -> Result<()> {
+        let (broker, number) = (self.context.options.member.number, stopped.number);
+        match stopped.resume().await {
+            Ok(shard) => {
+                self.shards.insert(shard.clone());
+                self.spawn_tasks(&shard);
+                tracing::info!(broker, shard = number, "a stopped replica goes on");
+            }
+            Err(error) => self.shards.note_failure(number, Stop::new(number, error)),
+        }
+        Ok(())
+    }
+
+    /// Removes the Raft files of a damaged replica, if the shard works without it. The broker then
+    /// opens a new replica, which joins the shard like that of a broker with a new disk.
+    ///
+    /// The new replica has another id. So to Raft, the old one is lost for good, and its promises
+    /// are never broken.
+    async fn discard(&self, number: u32, error: Error) -> Result<()> {
+        let own = self.context.options.member.number;
+        let give_up = |error| {
+            let is_lasting = true;
+            self.shards.note_failure(number, Stop { error, is_lasting });
+            Ok(())
+        };
+        if self.shards.wanted(number).iter().all(|it| *it == own) {
+            return give_up(error);
+        }
+        if let Some(shard) = self.shards.get(number) {
+            shard.stop(&error).await;
+            shard.is_ready.store(false, Ordering::Release);
+            on_disk(move || shard.machine.stop()).await;
+        }
+        // This commits an entry. So a majority without this replica has all earlier ones.
+        let placement = self.context.metadata.placement();
+        if !placement.brokers.contains_key(&number) || !self.controller.has_majority(number).await {
+            return Ok(());
+        }
+        if placement.starting.contains_key(&number) {
+            // Otherwise the new replica would get the id of the old one.
+            self.context
+                .submit(Command::StartShard { shard: number })
+                .await?;
+        }
+        let cluster = self.statuses.describe().await;
+        // Each partition may have the last good copy of a batch, so the new replica takes them
+        // over. But tombstones are only certain to have waited for a replica with a vote.
+        let keeps_partitions = self.statuses.has_vote_in(number);
+        let unusable = error.attachment().map(|InPartition(key)| *key);
+        let mut others = cluster.replicas_of(number).iter();
+        let has_damage = others.any(|it| it.broker != own && !it.damaged.is_empty());
+        if has_damage && (unusable.is_some() || !keeps_partitions) {
+            return Ok(());
+        }
+
+        let (broker, metadata) = (self.context.broker.upgrade()?, &self.context.metadata);
+        let unusable = unusable.and_then(|(id, partition)| Some((metadata.name(id)?, partition)));
+        let finder = broker.clone();
+        let find = move || {
+            let find = |(name, partition): (Arc<str>, u32)| Ok((finder.topic(&name)?, partition));
+            unusable.map(find).transpose()
+        };
+        let found: Result<_> = on_disk(find).await;
+        let unusable = match found {
+            // The settings of the topic are damaged, and a new replica would need them too.
+            Err(error) if error.kind() == ErrorKind::Corrupt => return give_up(error),
+            found => found?,
+        };
+        let directory = self.context.directory.clone();
+        on_disk(move || directory.rename(&number.to_string(), &format!("{number}{OLD}"))).await?;
+        self.shards.remove(number);
+        tracing::warn!(broker = own, shard = number, %error, "a damaged replica is replaced");
+        // After an error or a crash from here on, the broker finds a replica that was being
+        // deleted, or a new one that stops at the same partition.
+        let directory = self.context.directory.clone();
+        let clear = move || {
+            // `remove_shard` empties the partitions unless they belong to a new replica.
+            if keeps_partitions {
+                directory.create_directory(&number.to_string())?;
+            }
+            remove_shard(&*directory, &broker, number)?;
+            // Even if the shard is placed elsewhere: the leader forgets the old replica only when
+            // it has a successor.
+            directory.create_directory(&number.to_string())?;
+            unusable.map_or(Ok(()), |(topic, partition)| topic.renew_log(partition, 0))
+        };
+        on_disk(clear).await
+    }
+
     /// Reports a stopped replica as an event, and in the health of the broker.
     fn report_stop(&self, shard: u32, error: &Error) {
-        if self.shards.get(shard).is_some()
+        if (self.shards.get(shard).is_some() || self.shards.stop_of(shard).is_some())
             && let Ok(local) = self.context.broker.upgrade()
         {
             let broker = self.context.options.member.number;
@@ -460,15 +650,6 @@ impl Replicas {
             // The shard may have no open partition that could show it.
             local.monitor().failed(Activity::Replication, error);
         }
-    }
-
-    /// Makes all open partitions of a shard fail with `error`.
-    fn stop_partitions(&self, shard: u32, error: &Error) -> Result<()> {
-        let (broker, error) = (self.context.broker.upgrade()?, poisoned(error));
-        for log in open_logs(&broker, shard)? {
-            ReplicaLog(log).stop(&error);
-        }
-        Ok(())
     }
 }
 

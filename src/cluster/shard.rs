@@ -132,8 +132,7 @@ impl Shard {
             if checkpoint.get().node != hard_state.get().node {
                 bail!(
                     Corrupt,
-                    "{}: the file `state` or `checkpoint` is missing, or is from another replica: \
-                     replace this broker by one with an empty directory",
+                    "{}: the file `state` or `checkpoint` is missing, or is from another replica",
                     directory.path().display()
                 );
             }
@@ -190,6 +189,31 @@ impl Shard {
             Ok::<_, Error>((hard_state, journal, machine))
         };
         let (hard_state, journal, machine) = on_disk(open).await?;
+        Self::start(context, number, hard_state, journal, machine).await
+    }
+
+    /// Returns a replica that goes on where this one has stopped for lack of space.
+    pub(crate) async fn resume(&self) -> Result<Arc<Self>> {
+        // An error means that Raft has stopped already.
+        let _ = self.raft.shutdown().await;
+        let stopped = self.machine.clone();
+        let (machine, journal) = on_disk(move || stopped.resume()).await?;
+        let hard_state = self.hard_state.clone();
+        let resumed = Self::start(&self.context, self.number, hard_state, journal, machine).await?;
+        // No leader can stand in for the catalog, so it stays in use.
+        let is_ready = self.number == CATALOG && self.is_ready.load(Ordering::Acquire);
+        resumed.is_ready.store(is_ready, Ordering::Release);
+        Ok(resumed)
+    }
+
+    /// Starts Raft on the files of a replica.
+    async fn start(
+        context: &Arc<Context>,
+        number: u32,
+        hard_state: Arc<HardStateFile>,
+        journal: Journal,
+        machine: StateMachine,
+    ) -> Result<Arc<Self>> {
         let id = hard_state.get().node;
         let config = config(context.timing().heartbeat)
             .map_err(|error| Error::new(ErrorKind::InvalidInput, error.to_string()))?;
@@ -197,15 +221,18 @@ impl Shard {
         let network = Network {
             rpc: context.rpc.clone(),
             shard: number,
-            chunk_bytes: sizes.snapshot_chunk_bytes,
+            chunk_bytes: context.options.sizes.snapshot_chunk_bytes,
             addresses: context.addresses.clone(),
             acknowledged: Arc::default(),
         };
+        let cause = |error: &dyn std::fmt::Display| {
+            machine.failure().cloned().unwrap_or_else(|| fatal(error))
+        };
         let raft = Raft::new(id, config, network, journal.clone(), machine.clone())
             .await
-            .map_err(fatal)?;
+            .map_err(|error| cause(&error))?;
         // Wait until openraft runs. Before that, its metrics say that this replica is no member.
-        raft.is_initialized().await.map_err(fatal)?;
+        raft.is_initialized().await.map_err(|error| cause(&error))?;
         let is_ready = Arc::<AtomicBool>::default();
         let catch_up = CatchUp::new(context.clone(), number, machine.clone(), is_ready.clone());
         let shard = Arc::new(Self {
@@ -246,9 +273,9 @@ impl Shard {
 
     /// Fails if this replica has stopped, for example because a write has failed.
     pub(crate) fn ensure_running(&self) -> Result<()> {
-        use ErrorKind::{Diverged, NoSpace, Unsupported};
+        use ErrorKind::{Corrupt, Diverged, NoSpace, Unsupported};
         match self.machine.failure() {
-            Some(error) if matches!(error.kind(), Diverged | Unsupported | NoSpace) => {
+            Some(error) if matches!(error.kind(), Corrupt | Diverged | Unsupported | NoSpace) => {
                 Err(error.clone())
             }
             Some(error) => Err(fatal(error)),
@@ -256,7 +283,7 @@ impl Shard {
         }
     }
 
-    /// Stops this replica until the broker is opened again. It neither votes nor acknowledges then.
+    /// Stops this replica. It neither votes nor acknowledges then.
     pub(crate) async fn stop(&self, error: &Error) {
         self.machine.fail(error);
         // An error means that Raft has stopped already.
@@ -889,7 +916,14 @@ impl Shard {
         let catch_up = self.catch_up.clone();
         let state = Arc::new(state);
         let listed = state.clone();
-        if on_disk(move || catch_up.is_complete(&listed)).await? {
+        let is_complete = on_disk(move || catch_up.is_complete(&listed)).await;
+        if let Err(error) = &is_complete
+            && error.kind() == ErrorKind::Corrupt
+        {
+            // A partition cannot be opened, so it can take no records either.
+            self.stop(error).await;
+        }
+        if is_complete? {
             let meta = SnapshotMeta {
                 last_log_id: state.applied,
                 last_membership: state.members.clone(),

@@ -13,6 +13,29 @@ use std::sync::atomic::Ordering;
 pub(crate) struct Shards {
     context: Arc<Context>,
     open: Mutex<BTreeMap<u32, Arc<Shard>>>,
+    /// The replicas that could not be opened or recovered.
+    failed: Mutex<BTreeMap<u32, Stop>>,
+}
+
+/// Why a replica has stopped.
+#[derive(Clone)]
+pub(crate) struct Stop {
+    pub(crate) error: Error,
+    /// Whether only an operator can help. Otherwise the broker recovers the replica when it can,
+    /// and uses the other replicas meanwhile.
+    pub(crate) is_lasting: bool,
+}
+
+impl Stop {
+    pub(crate) fn new(shard: u32, error: Error) -> Self {
+        let is_lasting = match error.kind() {
+            ErrorKind::NoSpace => false,
+            // The replica of the catalog has the id of the node, so it cannot get a new one.
+            ErrorKind::Corrupt => shard == CATALOG,
+            _ => true,
+        };
+        Self { error, is_lasting }
+    }
 }
 
 impl Shards {
@@ -20,15 +43,30 @@ impl Shards {
         Self {
             context,
             open: Mutex::default(),
+            failed: Mutex::default(),
         }
     }
 
     pub(crate) fn insert(&self, shard: Arc<Shard>) {
+        self.failed.lock().remove(&shard.number);
         self.open.lock().insert(shard.number, shard);
+    }
+
+    /// Notes that a replica could not be opened or recovered.
+    pub(crate) fn note_failure(&self, number: u32, stop: Stop) {
+        self.failed.lock().insert(number, stop);
+    }
+
+    /// The replicas that could not be opened, with the reasons.
+    pub(crate) fn unopened(&self) -> BTreeMap<u32, Stop> {
+        let mut failed = self.failed.lock().clone();
+        failed.retain(|number, _| self.get(*number).is_none());
+        failed
     }
 
     /// Returns whether the shard was open.
     pub(crate) fn remove(&self, number: u32) -> bool {
+        self.failed.lock().remove(&number);
         self.open.lock().remove(&number).is_some()
     }
 
@@ -60,18 +98,41 @@ impl Shards {
             .any(|error| error.kind() == ErrorKind::Diverged)
     }
 
+    /// Why the replica of a shard itself has stopped.
+    pub(crate) fn stop_of(&self, number: u32) -> Option<Stop> {
+        let noted = self.failed.lock().get(&number).cloned();
+        noted.or_else(|| Some(Stop::new(number, self.get(number)?.ensure_running().err()?)))
+    }
+
     /// Why the replica of a shard has stopped. If the catalog stops, all shards do.
     pub(crate) fn failure(&self, number: u32) -> Option<Error> {
-        [CATALOG, number]
+        let stop = self.stop_of(CATALOG).or_else(|| self.stop_of(number));
+        stop.map(|stop| stop.error)
+    }
+
+    /// Like [`Shards::failure`], if the broker cannot recover by itself.
+    pub(crate) fn lasting_failure(&self, number: u32) -> Option<Error> {
+        let mut stops = [CATALOG, number]
             .into_iter()
-            .find_map(|number| self.get(number)?.ensure_running().err())
+            .filter_map(|it| self.stop_of(it));
+        stops.find(|stop| stop.is_lasting).map(|stop| stop.error)
     }
 
     /// Fails if any replica has stopped, for example because a write has failed.
     pub(crate) fn ensure_running(&self) -> Result<()> {
-        self.all()
-            .iter()
-            .try_for_each(|shard| shard.ensure_running())
+        self.stops().next().map_or(Ok(()), |stop| Err(stop.error))
+    }
+
+    /// Fails if a replica has stopped, and the broker cannot recover it by itself.
+    pub(crate) fn ensure_recoverable(&self) -> Result<()> {
+        let lasting = self.stops().find(|stop| stop.is_lasting);
+        lasting.map_or(Ok(()), |stop| Err(stop.error))
+    }
+
+    fn stops(&self) -> impl Iterator<Item = Stop> {
+        let mut numbers: BTreeSet<_> = self.open.lock().keys().copied().collect();
+        numbers.extend(self.failed.lock().keys());
+        numbers.into_iter().filter_map(|it| self.stop_of(it))
     }
 
     /// The addresses of the other brokers of the cluster.

@@ -176,7 +176,15 @@ impl Statuses {
     pub(super) fn own_status(&self) -> BrokerStatus {
         let context = &self.context;
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
-        let replicas = self.shards.all().into_iter();
+        let open = self.shards.all().into_iter();
+        let open = open.map(|shard| (shard.number, self.replica_status(&shard)));
+        let unopened = self.shards.unopened().into_iter().map(|(number, stop)| {
+            let status = ReplicaStatus {
+                failure: Some(stop.error.to_string()),
+                ..ReplicaStatus::default()
+            };
+            (number, status)
+        });
         BrokerStatus {
             node: context.id,
             version: (context.session, sequence),
@@ -184,9 +192,7 @@ impl Statuses {
             free_bytes: context.space.free_bytes(),
             is_full: context.space.is_full(),
             offsets_retention: context.offsets_retention,
-            replicas: replicas
-                .map(|shard| (shard.number, self.replica_status(&shard)))
-                .collect(),
+            replicas: open.chain(unopened).collect(),
         }
     }
 
@@ -321,14 +327,20 @@ impl Statuses {
     /// Fails with `NoSpace` while a broker that votes in a shard is full.
     ///
     /// A broker that is not alive does not count, so an operator can stop it to let appends go on.
+    /// Neither does a replica that has stopped, if the shard works without it.
     pub(crate) fn ensure_room(&self, shard: u32) -> Result<()> {
         let latest = self.latest.lock();
+        let has_leader = || {
+            latest
+                .all_shards()
+                .any(|it| it.number == shard && it.leader.is_some())
+        };
         let mut full = latest.brokers.iter().filter(|broker| broker.is_full);
         let votes = |broker: &&BrokerDescription| {
             latest.replicas_of(shard).iter().any(|replica| {
                 replica.broker == broker.number
                     && replica.has_vote
-                    && replica.state != ReplicaState::Stopped
+                    && (replica.state != ReplicaState::Stopped || !has_leader())
             })
         };
         let Some(BrokerDescription { number, .. }) = full.find(votes) else {
@@ -361,6 +373,18 @@ impl Statuses {
             .filter(|heard| heard.status.replicas.get(&shard).is_some_and(is_verified))
             .map(|heard| heard.status.member.address.clone())
             .collect()
+    }
+
+    /// Whether the leader of a shard has said that a replica of this broker votes.
+    pub(crate) fn has_vote_in(&self, shard: u32) -> bool {
+        let own = self.context.options.member.number;
+        let heard = self.heard.lock();
+        let alive = heard.values().filter(|heard| self.is_alive(heard));
+        let alive: Vec<_> = alive.map(|heard| &*heard.status).collect();
+        find_leader(shard, &alive).is_some_and(|(_, leader)| {
+            let mut members = leader.members.values();
+            members.any(|member| member.broker == own && member.has_vote)
+        })
     }
 
     /// Adds which brokers are alive and which replicas are in sync.

@@ -160,7 +160,7 @@ fn parse<T: Content>(bytes: &[u8]) -> Result<T> {
     let damaged = || {
         error!(
             Corrupt,
-            "the file is damaged: replace the broker, as docs/cluster.md describes"
+            "the file is damaged: see \"Damage\" in docs/cluster.md"
         )
     };
     let rest = bytes.strip_prefix(MAGIC).ok_or_else(damaged)?;

@@ -13,7 +13,7 @@ use crate::partition::Partition;
 use crate::receipt::Durability;
 use crate::record::Record;
 use crate::settings::Retention;
-use crate::{ErrorKind, Result};
+use crate::{Error, ErrorKind, Result};
 use futures_util::{Stream, StreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
@@ -23,7 +23,7 @@ use std::fmt::Debug;
 use std::future::ready;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// The name of the directory of a journal.
 pub(crate) const JOURNAL: &str = "journal";
@@ -38,8 +38,27 @@ pub(crate) struct Journal {
     log: Partition,
     hard_state: Arc<HardStateFile>,
     recent: Arc<Mutex<Recent>>,
+    /// The state machine shares this.
+    pub(super) failure: Failure,
     #[cfg(not(test))]
     flusher: crossbeam_channel::Sender<IOFlushed<Types>>,
+}
+
+/// Why a replica has stopped. The first reason is kept. Clones share it.
+#[derive(Clone, Default)]
+pub(super) struct Failure(pub(super) Arc<OnceLock<Error>>);
+
+impl Failure {
+    /// Passes a result on to openraft, which stops after any error and keeps only its text. The
+    /// kind says whether the replica can recover, so the error is kept here.
+    pub(super) fn watch<T>(&self, result: Result<T>) -> io::Result<T> {
+        result.map_err(|error| {
+            if matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::Corrupt) {
+                self.0.get_or_init(|| error.clone());
+            }
+            error.into()
+        })
+    }
 }
 
 /// The latest entries. Their lock is also held while the journal is truncated.
@@ -71,22 +90,29 @@ impl Journal {
             last,
             ..Recent::default()
         }));
+        let failure = Failure::default();
         #[cfg(not(test))]
         let flusher = {
             let (sender, receiver) = crossbeam_channel::unbounded();
-            let log = log.clone();
+            let (log, failure) = (log.clone(), failure.clone());
             std::thread::Builder::new()
                 .name("annals-journal".to_owned())
-                .spawn(move || flush(&log, &receiver))?;
+                .spawn(move || flush(&log, &failure, &receiver))?;
             sender
         };
         Ok(Self {
             log,
             hard_state,
             recent,
+            failure,
             #[cfg(not(test))]
             flusher,
         })
+    }
+
+    /// Opens the journal again after a failure. Nothing may write to this one any more.
+    pub(crate) fn reopen(&self) -> Result<Self> {
+        Self::open(self.log.clone(), self.hard_state.clone())
     }
 
     /// The bytes appended since the journal was opened.
@@ -262,12 +288,16 @@ fn sync(log: &Partition) -> Result<()> {
 
 /// Runs the flusher thread. One sync serves all callbacks that are waiting.
 #[cfg(not(test))]
-fn flush(log: &Partition, receiver: &crossbeam_channel::Receiver<IOFlushed<Types>>) {
+fn flush(
+    log: &Partition,
+    failure: &Failure,
+    receiver: &crossbeam_channel::Receiver<IOFlushed<Types>>,
+) {
     while let Ok(first) = receiver.recv() {
         let waiting: Vec<_> = std::iter::once(first).chain(receiver.try_iter()).collect();
         let result = sync(log);
         for callback in waiting {
-            callback.io_completed(result.clone().map_err(Into::into));
+            callback.io_completed(failure.watch(result.clone()));
         }
     }
 }
@@ -293,7 +323,7 @@ impl RaftLogReader<Types> for Journal {
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = ends(&range);
-        Ok(self.read(start, end, usize::MAX)?)
+        self.failure.watch(self.read(start, end, usize::MAX))
     }
 
     /// Reads in parts, because a restart may have to replay many entries.
@@ -306,12 +336,14 @@ impl RaftLogReader<Types> for Journal {
     {
         let (journal, (start, end)) = (self.clone(), ends(&range));
         let parts = stream::unfold(start, move |start| {
-            let part = journal.read(start, end, READ_BYTES_MAX);
+            let part = journal
+                .failure
+                .watch(journal.read(start, end, READ_BYTES_MAX));
             let next = part.as_ref().map_or(Some(u64::MAX), |entries| {
                 Some(entries.last()?.log_id.index + 1)
             });
             let entries = part.map_or_else(
-                |error| vec![Err(error.into())],
+                |error| vec![Err(error)],
                 |entries| entries.into_iter().map(Ok).collect(),
             );
             ready(next.map(|next| (stream::iter(entries), next)))
@@ -320,7 +352,7 @@ impl RaftLogReader<Types> for Journal {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        Ok(self.read(start, end, READ_BYTES_MAX)?)
+        self.failure.watch(self.read(start, end, READ_BYTES_MAX))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -345,15 +377,14 @@ impl RaftLogStorage<Types> for Journal {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (journal, vote) = (self.clone(), *vote);
         // openraft takes a stored vote to mean that all earlier entries are stored too.
-        on_disk(move || {
+        let saved = on_disk(move || {
             journal.sync().and_then(|()| {
                 journal
                     .hard_state
                     .update(|hard_state| hard_state.vote = Some(vote))
             })
-        })
-        .await?;
-        Ok(())
+        });
+        self.failure.watch(saved.await)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
@@ -363,7 +394,7 @@ impl RaftLogStorage<Types> for Journal {
     {
         // This only copies into memory. The sync is left to another thread.
         for entry in entries {
-            self.append_entry(entry)?;
+            self.failure.watch(self.append_entry(entry))?;
         }
         #[cfg(not(test))]
         self.flusher
@@ -372,10 +403,10 @@ impl RaftLogStorage<Types> for Journal {
         #[cfg(test)]
         {
             use openraft::type_config::TypeConfigExt;
-            let journal = self.clone();
+            let (journal, failure) = (self.clone(), self.failure.clone());
             Types::spawn(async move {
                 let synced = on_disk(move || journal.sync()).await;
-                callback.io_completed(synced.map_err(Into::into));
+                callback.io_completed(failure.watch(synced));
             });
         }
         Ok(())
@@ -383,11 +414,13 @@ impl RaftLogStorage<Types> for Journal {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let journal = self.clone();
-        Ok(on_disk(move || journal.truncate(last)).await?)
+        self.failure
+            .watch(on_disk(move || journal.truncate(last)).await)
     }
 
     async fn purge(&mut self, last: LogId) -> io::Result<()> {
         let journal = self.clone();
-        Ok(on_disk(move || journal.purge_up_to(last)).await?)
+        self.failure
+            .watch(on_disk(move || journal.purge_up_to(last)).await)
     }
 }

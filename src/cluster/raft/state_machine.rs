@@ -12,7 +12,7 @@
 
 use crate::broker::{Broker, TRANSACTIONS_TOPIC, WeakBroker, read_transactions};
 use crate::cluster::codec::Wire;
-use crate::cluster::command::Proposal;
+use crate::cluster::command::{Outcome, Proposal};
 use crate::cluster::metadata::Metadata;
 use crate::cluster::proposals::ProposalQueue;
 use crate::cluster::raft::hard_state::CheckpointFile;
@@ -34,7 +34,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 /// The most entries that one blocking task applies.
 const APPLY_MAX: usize = 32;
@@ -98,8 +98,6 @@ pub(crate) struct StateMachine {
     inner: Arc<Mutex<Inner>>,
     /// Held while files are written, and taken before `inner`.
     is_stopped: Arc<RwLock<bool>>,
-    /// Why this replica has stopped. The state may then be ahead of the disk.
-    failure: Arc<OnceLock<Error>>,
     broker: WeakBroker,
     journal: Journal,
     checkpoint: Arc<CheckpointFile>,
@@ -115,6 +113,17 @@ struct Inner {
     unsynced: BTreeMap<(u128, u32), u64>,
     /// The digests after the last applied entries, oldest first.
     digests: VecDeque<Digest>,
+    /// What a failure has interrupted. The state may be ahead of the disk then.
+    interrupted: Option<Interrupted>,
+    /// The outcomes of those commands of an interrupted entry that the state has. The last of them
+    /// may not have reached the disk.
+    outcomes: Vec<Outcome>,
+}
+
+/// The work that [`StateMachine::resume`] has to finish.
+enum Interrupted {
+    Entry(Entry),
+    Snapshot(Box<State>),
 }
 
 impl StateMachine {
@@ -140,12 +149,13 @@ impl StateMachine {
             state: state.clone(),
             unsynced: BTreeMap::new(),
             digests: VecDeque::new(),
+            interrupted: None,
+            outcomes: Vec::new(),
         }));
         let machine = Self {
             shard,
             inner,
             is_stopped: Arc::default(),
-            failure: Arc::default(),
             broker,
             journal,
             checkpoint,
@@ -170,12 +180,34 @@ impl StateMachine {
 
     /// Why this replica has stopped, if applying an entry or a comparison has failed.
     pub(crate) fn failure(&self) -> Option<&Error> {
-        self.failure.get()
+        self.journal.failure.0.get()
     }
 
     /// Notes why this replica has to stop. The first reason is kept.
     pub(crate) fn fail(&self, error: &Error) {
-        self.failure.get_or_init(|| error.clone());
+        self.journal.failure.0.get_or_init(|| error.clone());
+    }
+
+    /// Finishes the work that a full disk has interrupted. Returns a state machine with the same
+    /// state, and its journal, for a new instance of Raft. This one refuses all later writes.
+    ///
+    /// Opening the files again would not do: the state of the catalog would go back to its
+    /// checkpoint, while consumers read it.
+    pub(crate) fn resume(&self) -> Result<(Self, Journal)> {
+        *self.is_stopped.write() = true;
+        let journal = self.journal.reopen()?;
+        let machine = Self {
+            is_stopped: Arc::default(),
+            journal: journal.clone(),
+            ..self.clone()
+        };
+        let interrupted = self.inner.lock().interrupted.take();
+        match interrupted {
+            Some(Interrupted::Entry(entry)) => machine.apply(&[entry])?,
+            Some(Interrupted::Snapshot(state)) => machine.install(*state)?,
+            None => {}
+        }
+        Ok((machine, journal))
     }
 
     /// Waits for running writes, and refuses later ones. Afterwards the files can be deleted, and a
@@ -271,7 +303,10 @@ impl StateMachine {
                 EntryPayload::Normal(proposal) => {
                     let result =
                         self.apply_proposal(&mut inner, &broker, proposal, entry.log_id.index);
-                    done = result.inspect_err(|error| self.fail(error))?;
+                    done = result.inspect_err(|error| {
+                        self.fail(error);
+                        inner.interrupted = Some(Interrupted::Entry(entry.clone()));
+                    })?;
                 }
                 EntryPayload::Membership(members) => {
                     state.change_members(self.shard, entry.log_id, members);
@@ -316,24 +351,33 @@ impl StateMachine {
         if !inner.state.admit(self.shard, &sender) {
             return Ok(None);
         }
-        if commands
-            .iter()
-            .any(|command| matches!(command, Command::DeleteTopic { .. }))
-        {
+        let mut outcomes = std::mem::take(&mut inner.outcomes);
+        let is_deletion = |command: &Command| matches!(command, Command::DeleteTopic { .. });
+        if outcomes.is_empty() && commands.iter().any(is_deletion) {
             // After this checkpoint, no replay needs the files of the topic. A deletion is always
             // the only command of its proposal.
             self.checkpoint_locked(inner, broker)?;
         }
         let is_own = sender.node == self.proposals.node();
-        let mut outcomes = Vec::with_capacity(commands.len());
-        for command in &commands {
+        outcomes.reserve(commands.len() - outcomes.len());
+        let resumed_at = outcomes.len().saturating_sub(1);
+        for (at, command) in commands.iter().enumerate().skip(resumed_at) {
             // The version of annals that has only this level could not even decode the command.
             ensure_level(level_of(command), self.level)?;
-            let (outcome, is_new) = inner.state.apply_once(command);
-            if let (Ok(offsets), true) = (&outcome, is_new) {
-                self.apply_to_broker(inner, broker, command, offsets.start, index)?;
+            if at == outcomes.len() {
+                let (outcome, is_new) = inner.state.apply_once(command);
+                outcomes.push(outcome);
+                if !is_new {
+                    continue;
+                }
             }
-            outcomes.push(outcome);
+            if let Ok(offsets) = &outcomes[at]
+                && let Err(error) =
+                    self.apply_to_broker(inner, broker, command, offsets.start, index)
+            {
+                inner.outcomes = outcomes;
+                return Err(error);
+            }
         }
         let session = Session {
             number: sender.session,
@@ -493,11 +537,28 @@ impl StateMachine {
         let broker = self.broker.upgrade()?;
         let _writing = self.begin_writing()?;
         let mut inner = self.inner.lock();
-        ensure_level(state.catalog.level, self.level)
-            .and_then(|()| self.ensure_logs_match(&state))
-            .inspect_err(|error| self.fail(error))?;
+        if let Err(error) = self.install_locked(&mut inner, &broker, state.clone()) {
+            self.fail(&error);
+            inner.interrupted = Some(Interrupted::Snapshot(Box::new(state)));
+            return Err(error);
+        }
+        let session = state.sessions.get(&self.proposals.node()).cloned();
+        drop(inner);
+        if self.shard == CATALOG {
+            broker.groups_here().notify_all();
+        }
+        if let Some(session) = session {
+            self.proposals.complete(session);
+        }
+        Ok(())
+    }
+
+    /// After an error, this can be repeated.
+    fn install_locked(&self, inner: &mut Inner, broker: &Broker, state: State) -> Result<()> {
+        ensure_level(state.catalog.level, self.level)?;
+        self.ensure_logs_match(&state)?;
         for (key, PartitionState { start, .. }) in &state.shard.logs {
-            self.metadata.with_partition(&broker, *key, |log| {
+            self.metadata.with_partition(broker, *key, |log| {
                 if log.log_start_offset() < *start {
                     // These records were deleted while this broker was away.
                     log.delete_records(*start)?;
@@ -525,22 +586,11 @@ impl StateMachine {
                 .note_change(inner.state.applied.map_or(0, |entry| entry.index));
             self.install_topics(&inner.state)?;
             // Only now, so that no member reads an earlier topic with the name of one that it owns.
-            share_coordinator(&mut inner.state, &broker);
-        } else {
-            self.checkpoint_locked(&mut inner, &broker)?;
-        }
-        let own = self.proposals.node();
-        let session = inner.state.sessions.get(&own).cloned();
-        if self.shard == CATALOG {
+            share_coordinator(&mut inner.state, broker);
             self.metadata.publish(&inner.state)?;
+        } else {
+            self.checkpoint_locked(inner, broker)?;
         }
-        drop(inner);
-        if self.shard == CATALOG {
-            broker.groups_here().notify_all();
-        }
-        session
-            .into_iter()
-            .for_each(|session| self.proposals.complete(session));
         Ok(())
     }
 
@@ -732,7 +782,8 @@ impl RaftSnapshotBuilder<Types> for StateMachine {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let machine = self.clone();
-        Ok(snapshot(on_disk(move || machine.checkpoint()).await?))
+        let written = on_disk(move || machine.checkpoint()).await;
+        self.journal.failure.watch(written).map(snapshot)
     }
 }
 

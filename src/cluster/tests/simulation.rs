@@ -751,7 +751,7 @@ impl World {
                 sleep(100).await;
                 let mut stopped = victims;
                 stopped.retain(|number| {
-                    self.node(*number).shards.ensure_running().is_err()
+                    self.node(*number).shards.ensure_recoverable().is_err()
                         || self.servers.lock()[number]
                             .entered
                             .get()

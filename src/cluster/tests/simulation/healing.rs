@@ -358,3 +358,168 @@ fn appends_go_on_when_the_only_full_broker_is_stopped() {
         world.old(1).append([Record::new("x")]).await.unwrap();
     });
 }
+
+impl World {
+    async fn until_healthy(&self) {
+        let is_healthy = |number| {
+            let cluster = self.node(number).statuses.describe_now();
+            let health = self.broker(number).health();
+            cluster.problems().is_empty()
+                && cluster.tolerated_failures() == 1
+                && health.ongoing.is_empty()
+        };
+        until("the cluster is healthy", || (1..=3).all(is_healthy)).await;
+    }
+
+    /// The id of a broker's replica of shard 2.
+    fn replica_id(&self, number: u32) -> Option<u64> {
+        Some(self.node(number).shards.get(2)?.id)
+    }
+}
+
+#[test]
+fn replicas_go_on_when_a_disk_that_another_program_has_filled_has_room_again() {
+    // With each of these sizes, another write finds no room.
+    for (full, room) in [(&[2][..], 0), (&[2], 400), (&[3], 60_000), (&[1, 2, 3], 0)] {
+        println!("{full:?}, {room}");
+        Runtime::with_seed(1).block_on(async {
+            let world = World::with_segments().await;
+            let (log, id) = (world.old(full[0]), world.replica_id(full[0]));
+            let options = world.broker(full[0]).consumer().group("billing");
+            let consumer = options.assign([("old", 0)]).build().unwrap();
+            // These are on their way when the disk fills up.
+            let appends = [(); 3].map(|()| world.old(1).append([Record::new(&[7; 50_000])]));
+            let node = world.node(1);
+            let proposals = node.context.proposals(CATALOG);
+            proposals
+                .submit(create("news", 3), Arc::new(Detached))
+                .unwrap();
+            for disk in full.iter().map(|number| world.disk(*number)) {
+                disk.set_budget(disk.used_bytes() + room);
+            }
+            sleep(10_000).await;
+            let shards = world.node(full[0]).shards.clone();
+            assert_eq!(
+                shards.ensure_running().unwrap_err().kind(),
+                ErrorKind::NoSpace
+            );
+            shards.ensure_recoverable().unwrap();
+            if full.len() == 1 {
+                for append in appends {
+                    append.await.unwrap();
+                }
+                // The other replicas serve this broker.
+                log.append([Record::new("x")]).await.unwrap();
+                world.assert_reads_all(full[0], 0).await;
+            } else {
+                let error = log.append([Record::new("x")]).await.unwrap_err();
+                assert_eq!(error.kind(), ErrorKind::NoSpace, "{error}");
+            }
+
+            full.iter()
+                .for_each(|it| world.disk(*it).set_budget(u64::MAX));
+            world.until_healthy().await;
+            let end = log.append([Record::new("y")]).await.unwrap().offset() + 1;
+            consumer.commit_offsets([(("old", 0), end)]).await.unwrap();
+            world.assert_works().await;
+            compare_states(&world.servers.lock());
+            assert_eq!(world.replica_id(full[0]), id);
+            let own = world.broker(full[0]).topic("old").unwrap().log(0).unwrap();
+            assert_eq!(own.bounds.end(), end);
+        });
+    }
+}
+
+#[test]
+fn a_replica_with_damaged_files_joins_its_shard_again_under_a_new_id() {
+    for place in [
+        "/~cluster/2/state",
+        "/~cluster/2/checkpoint",
+        "/~cluster/2/journal/state",
+        "/old/0/state",
+    ] {
+        println!("{place}");
+        Runtime::with_seed(1).block_on(async {
+            let mut world = World::with_segments().await;
+            let old_id = world.replica_id(2);
+            let (segment, _) = world.segments(2, "old", 0).remove(0);
+            let disk = world.stop(2).await;
+            // A broker that copied the partition would not have this damage.
+            disk.flip_bit(&segment, 1400, 0).unwrap();
+            let (_, len) = disk.files().into_iter().find(|it| it.0 == place).unwrap();
+            for position in (16..len).step_by(8) {
+                disk.flip_bit(place, position, 0).unwrap();
+            }
+            world.old(1).append([Record::new("new")]).await.unwrap();
+            world.start(2, disk).await;
+            world.entered(2).await.unwrap();
+            world.until_healthy().await;
+            assert_ne!(world.replica_id(2), old_id);
+            let log = world.broker(2).topic("old").unwrap().log(0).unwrap();
+            let damage = crate::log::repair::verify(&log, &mut |_| {}).unwrap();
+            assert_eq!(damage.is_empty(), place == "/old/0/state");
+            world.assert_heals(2).await;
+
+            // The new replica makes a majority.
+            world.stop(3).await;
+            sleep(2000).await;
+            let stored = world.old(2).append([Record::new("newer")]).await.unwrap();
+            assert_eq!(stored.offset(), RECORD_COUNT + 1);
+            world.assert_reads_all(2, 0).await;
+        });
+    }
+}
+
+#[test]
+fn a_damaged_replica_stays_until_its_shard_has_a_majority_without_it() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_segments().await;
+        let old_id = world.replica_id(2);
+        // Only the brokers 2 and 3 have this record.
+        world.cut_off(1);
+        sleep(2000).await;
+        world.old(3).append([Record::new("new")]).await.unwrap();
+        let (two, three) = (world.stop(2).await, world.stop(3).await);
+        two.flip_bit("/~cluster/2/checkpoint", 20, 0).unwrap();
+        let journal = |disk: &SimDisk| {
+            let mut files = disk.files();
+            files.retain(|(path, _)| path.starts_with("/~cluster/2/journal/"));
+            files
+        };
+        let before = journal(&two);
+        world.net.0.lock().cut.clear();
+        world.start(2, two).await;
+        sleep(20_000).await;
+        assert_eq!(journal(&world.disk(2)), before);
+        let problems = world.node(1).statuses.describe().await.problems();
+        let is_named = |it: &String| it.starts_with("shard 2 on broker 2 has stopped");
+        assert!(problems.iter().any(is_named), "{problems:?}");
+        assert!(problems.contains(&"shard 2 has no leader".to_owned()));
+
+        world.start(3, three).await;
+        world.entered(2).await.unwrap();
+        world.until_healthy().await;
+        assert_ne!(world.replica_id(2), old_id);
+        assert_eq!(world.old(2).known_offsets().end, RECORD_COUNT + 1);
+    });
+}
+
+#[test]
+fn a_running_replica_that_finds_damage_is_replaced_while_its_broker_serves() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_segments().await;
+        let (log, leader) = (world.old(3), world.leader(2));
+        leader
+            .stop(&error!(Corrupt, "the journal is damaged"))
+            .await;
+        for offset in RECORD_COUNT..RECORD_COUNT + 50 {
+            let stored = log.append([Record::new("new")]).await.unwrap();
+            assert_eq!(stored.offset(), offset);
+            reads::read_to(&mut log.read(offset), offset + 1).await;
+            sleep(100).await;
+        }
+        world.until_healthy().await;
+        assert_ne!(world.replica_id(3), Some(leader.id));
+        world.assert_works().await;
+    });
+}
