@@ -103,6 +103,7 @@ use crate::cluster::message::{Greeting, Request};
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::timing::{DEFAULT_ROUND_TRIP, Timing};
+use crate::cluster::transport::guest::Guest;
 use crate::cluster::transport::tcp::Tcp;
 use crate::cluster::types::{BrokerInfo, GROWTH_LEVEL, LEVEL, ensure_reached};
 use crate::disk::{Directory, RealDirectory};
@@ -707,8 +708,7 @@ pub struct Remote {
 impl Remote {
     /// Connects to the broker at `address`, by TCP.
     ///
-    /// The broker has to reach this computer, too. If the brokers have certificates, this program
-    /// needs one for the address of this computer.
+    /// If the brokers have certificates, this program needs one from the same authority.
     ///
     #[doc = example!(remote)]
     /// assert!(Remote::connect(&address, None).is_ok());
@@ -718,10 +718,8 @@ impl Remote {
     /// `Io` if there is no broker at this address.
     pub fn connect(address: impl Into<String>, tls: Option<Tls>) -> Result<Self> {
         let address = address.into();
-        // The probe shows the local address on the route to the broker. Responses are sent there.
         let probe =
             TcpStream::connect(&address).map_err(|error| Error::from(error).at(&address))?;
-        let own = TcpListener::bind((probe.local_addr()?.ip(), 0))?.local_addr()?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
@@ -731,7 +729,14 @@ impl Remote {
             .name("annals-network".to_owned())
             .spawn(move || runtime.block_on(stopped))?;
         let _entered = handle.enter();
-        let transport = Arc::new(Tcp::new(own.to_string(), None, tls, PROPOSAL_TIMEOUT / 3));
+        let guest = Guest::new(tls.clone(), handle.clone());
+        let transport: Arc<dyn Transport> = if guest.is_refused(&address) {
+            // Such a broker responds only as it does to other brokers, by connecting to them.
+            let own = TcpListener::bind((probe.local_addr()?.ip(), 0))?.local_addr()?;
+            Arc::new(Tcp::new(own.to_string(), None, tls, PROPOSAL_TIMEOUT / 3))
+        } else {
+            Arc::new(guest)
+        };
         let rpc = Rpc::start(transport, None, fastrand::u64(..), Timing::default())?;
         Ok(Self {
             address,

@@ -1432,3 +1432,34 @@ fn a_stream_goes_on_at_another_broker_after_its_last_finished_record() -> Result
     assert_eq!(failed.partition(0)?.log_end_offset(), 1);
     Ok(())
 }
+
+/// A NAT is in between: the broker has another address, and cannot connect to the program.
+#[test]
+fn a_program_gets_its_response_on_the_connection_of_its_request() -> Result<()> {
+    use std::io::{Read, Write};
+    let own = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    let cluster = Cluster::tcp(1, "behind.invalid:7400").listen(own.to_string());
+    let _broker = Broker::options().cluster(cluster).open_in_memory()?;
+    let nat = TcpListener::bind("127.0.0.1:0")?;
+    let public = nat.local_addr()?.to_string();
+    let returned = Arc::new(std::sync::Mutex::new(Vec::new()));
+    let seen = returned.clone();
+    thread::spawn(move || {
+        for mut outer in nat.incoming().flatten() {
+            let (mut inner, seen) = (TcpStream::connect(own).unwrap(), seen.clone());
+            let (mut from, mut to) = (outer.try_clone().unwrap(), inner.try_clone().unwrap());
+            thread::spawn(move || std::io::copy(&mut from, &mut to));
+            thread::spawn(move || {
+                let mut buffer = [0; 4096];
+                while let Ok(len @ 1..) = inner.read(&mut buffer) {
+                    seen.lock().unwrap().extend_from_slice(&buffer[..len]);
+                    let _ = outer.write_all(&buffer[..len]);
+                }
+            });
+        }
+    });
+    let description = annals::cluster::Remote::connect(public, None)?.describe()?;
+    assert_eq!(description.brokers[0].address, "behind.invalid:7400");
+    assert!(String::from_utf8_lossy(&returned.lock().unwrap()).contains("behind.invalid"));
+    Ok(())
+}

@@ -30,7 +30,7 @@ pub enum Command {
     #[command(after_help = "Example:
   annals cluster describe 10.0.0.1:7400
 
-Any broker will do. It opens a connection back to this computer.")]
+Any broker will do.")]
     Describe {
         address: String,
         #[command(flatten)]

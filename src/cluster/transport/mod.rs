@@ -1,5 +1,7 @@
 //! How frames get from one broker to another.
 
+mod frames;
+pub(super) mod guest;
 pub(super) mod memory;
 pub(super) mod tcp;
 pub(super) mod tls;

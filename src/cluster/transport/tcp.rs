@@ -7,22 +7,21 @@
 //! The connections are tasks on the runtime of the node, and end with it. On a thread of their own,
 //! each frame would have to wake two threads at both ends.
 
+use crate::cluster::transport::frames::{connect, expect_magic, read_frame, write_frame};
+use crate::cluster::transport::guest::{GUEST_MAGIC, Guests};
 use crate::cluster::transport::tls::{Stream, Tls};
 use crate::cluster::transport::{FRAME_LEN_MAX, Inbox, Lane, Transport};
 use crate::{Error, Result};
-
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
-
+use std::net::SocketAddr;
 use std::sync::Arc;
-
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, BufWriter};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -30,10 +29,6 @@ use tokio::time::timeout;
 const MAGIC: &[u8; 8] = b"annalsn1";
 /// The most frames in a queue. Further ones are dropped.
 const QUEUE_MAX: usize = 1000;
-/// A connection is closed if the peer has acknowledged no data for this long, or for the timeout of
-/// a handshake if that is longer.
-#[cfg(target_os = "linux")]
-const UNANSWERED_MAX: Duration = Duration::from_secs(5);
 /// A connection that was not used for this time is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most connections in their handshake. Beyond that the oldest is closed, so that strangers
@@ -58,6 +53,7 @@ pub(crate) struct Tcp {
     tls: Option<Tls>,
     running: Mutex<Option<Running>>,
     troubles: Troubles,
+    guests: Guests,
 }
 
 /// Why a broker cannot be reached, by its address.
@@ -85,6 +81,7 @@ impl Tcp {
             tls,
             running: Mutex::new(None),
             troubles: Troubles::default(),
+            guests: Guests::default(),
         }
     }
 }
@@ -118,7 +115,8 @@ impl Transport for Tcp {
             error.restate(error.kind(), format!("{error}: {advice}"))
         })?;
         let listener = TcpListener::from_std(listener)?;
-        let accepting = accept(listener, self.tls.clone(), inbox, self.connect_timeout);
+        let (tls, guests) = (self.tls.clone(), self.guests.clone());
+        let accepting = accept(listener, tls, guests, inbox, self.connect_timeout);
         *self.running.lock() = Some(Running {
             runtime: Handle::current(),
             accepting: tokio::spawn(accepting),
@@ -128,6 +126,9 @@ impl Transport for Tcp {
     }
 
     fn send(&self, to: &str, lane: Lane, frame: Vec<u8>) {
+        if Guests::is_guest(to) {
+            return self.guests.respond(to, frame);
+        }
         let mut running = self.running.lock();
         let Some(Running {
             runtime, queues, ..
@@ -171,7 +172,13 @@ impl Transport for Tcp {
     }
 }
 
-async fn accept(listener: TcpListener, tls: Option<Tls>, inbox: Inbox, connect_timeout: Duration) {
+async fn accept(
+    listener: TcpListener,
+    tls: Option<Tls>,
+    guests: Guests,
+    inbox: Inbox,
+    connect_timeout: Duration,
+) {
     let mut handshakes = VecDeque::new();
     let mut is_failing = false;
     loop {
@@ -190,7 +197,7 @@ async fn accept(listener: TcpListener, tls: Option<Tls>, inbox: Inbox, connect_t
         // Errors of a handshake are ignored, because the peer connects again.
         handshakes.push_back(tokio::spawn(timeout(
             connect_timeout,
-            handshake(stream, tls.clone(), inbox.clone()),
+            handshake(stream, tls.clone(), guests.clone(), inbox.clone()),
         )));
         handshakes.retain(|handshake| !handshake.is_finished());
         if handshakes.len() > HANDSHAKES_MAX
@@ -203,17 +210,27 @@ async fn accept(listener: TcpListener, tls: Option<Tls>, inbox: Inbox, connect_t
 }
 
 /// Reads the address of the peer, and starts a task that receives its frames.
-async fn handshake(stream: TcpStream, tls: Option<Tls>, inbox: Inbox) -> io::Result<()> {
+async fn handshake(
+    stream: TcpStream,
+    tls: Option<Tls>,
+    guests: Guests,
+    inbox: Inbox,
+) -> io::Result<()> {
+    let peer = stream.peer_addr()?;
     let mut stream = BufReader::new(match tls {
         None => Box::new(stream),
         Some(tls) => tls.accept(stream).await?,
     });
     let mut magic = [0; MAGIC.len()];
     stream.read_exact(&mut magic).await?;
+    if magic == *GUEST_MAGIC {
+        tokio::spawn(guests.serve(stream, peer, inbox));
+        return Ok(());
+    }
     if magic != *MAGIC {
         return Err(io::ErrorKind::InvalidData.into());
     }
-    let from = String::from_utf8(receive(&mut stream, ADDRESS_LEN_MAX).await?)
+    let from = String::from_utf8(read_frame(&mut stream, ADDRESS_LEN_MAX).await?)
         .map_err(io::Error::other)?;
     stream.write_all(MAGIC).await?;
     stream.flush().await?;
@@ -232,25 +249,10 @@ async fn receive_all(
             &from,
             timeout(
                 IDLE_TIMEOUT + SEND_TIMEOUT,
-                receive(&mut stream, FRAME_LEN_MAX),
+                read_frame(&mut stream, FRAME_LEN_MAX),
             )
             .await??,
         );
-    }
-}
-
-async fn receive(stream: &mut BufReader<impl Stream>, len_max: u32) -> io::Result<Vec<u8>> {
-    let len = stream.read_u32_le().await?;
-    if len > len_max {
-        return Err(io::ErrorKind::InvalidData.into());
-    }
-    // The buffer grows as bytes arrive, so a wrong length allocates nothing.
-    let mut bytes = Vec::new();
-    stream.take(len.into()).read_to_end(&mut bytes).await?;
-    if bytes.len() == len as usize {
-        Ok(bytes)
-    } else {
-        Err(io::ErrorKind::UnexpectedEof.into())
     }
 }
 
@@ -296,50 +298,11 @@ impl Sender {
     }
 
     async fn connect(&self) -> io::Result<Box<dyn Stream>> {
-        let stream = TcpStream::connect(&*resolve(&self.to).await?).await?;
-        stream.set_nodelay(true)?;
-        // Otherwise TCP's retransmission backoff keeps a machine that has returned unreachable for
-        // up to two minutes.
-        #[cfg(target_os = "linux")]
-        rustix::net::sockopt::set_tcp_user_timeout(
-            &stream,
-            UNANSWERED_MAX.max(self.connect_timeout).as_millis() as u32,
-        )?;
-        let mut stream = match &self.tls {
-            None => Box::new(stream),
-            Some(tls) => tls.connect(&self.to, stream).await?,
-        };
+        let mut stream = connect(&self.to, self.tls.as_ref(), self.connect_timeout).await?;
         stream.write_all(MAGIC).await?;
         write_frame(&mut stream, self.from.as_bytes()).await?;
         stream.flush().await?;
-        // A broker that rejects the certificate fails this read.
-        let mut magic = [0; MAGIC.len()];
-        stream.read_exact(&mut magic).await?;
-        if magic == *MAGIC {
-            Ok(stream)
-        } else {
-            Err(io::Error::other(
-                "the peer is not a broker, or it expects an encrypted connection",
-            ))
-        }
+        expect_magic(&mut stream, MAGIC).await?;
+        Ok(stream)
     }
-}
-
-/// Looks up a host and port. This takes a thread of its own, because a runtime that ends waits for
-/// its blocking threads, and a name server may take long.
-async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
-    if let Ok(address) = address.parse() {
-        return Ok(vec![address]);
-    }
-    let (address, (sender, receiver)) = (address.to_owned(), oneshot::channel());
-    std::thread::Builder::new()
-        .name("annals-dns".to_owned())
-        .spawn(move || drop(sender.send(address.to_socket_addrs().map(Vec::from_iter))))?;
-    receiver.await.map_err(io::Error::other)?
-}
-
-async fn write_frame(stream: &mut impl Stream, frame: &[u8]) -> io::Result<()> {
-    let len = u32::try_from(frame.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
-    stream.write_u32_le(len).await?;
-    stream.write_all(frame).await
 }
