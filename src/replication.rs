@@ -190,7 +190,7 @@ pub(crate) enum Command {
         seen: u32,
         founders: Vec<BTreeSet<u64>>,
     },
-    /// Notes that an added shard has committed its first entry, and needs its founders no longer.
+    /// Notes that an added shard has a replica on each voter, so none has to initialize it again.
     StartShard { shard: u32 },
     /// Sets or removes the rack of a broker.
     SetRack { broker: u32, rack: Option<String> },

@@ -48,7 +48,7 @@ pub(crate) struct Placement {
     pub(crate) level: u32,
     /// By shard: the numbers of the brokers that should have a replica.
     pub(crate) brokers: ReplicaSets,
-    /// The added shards that have not committed an entry yet, with their first members.
+    /// The added shards in which a voter may have no replica yet, with their first members.
     pub(crate) starting: BTreeMap<u32, BTreeMap<u64, BrokerInfo>>,
     pub(crate) racks: Racks,
     /// By the number of a broker: where Kafka's clients reach it.

@@ -165,9 +165,13 @@ impl Replicas {
         };
         // Initializing fails if it was done before. A command that fails is repeated in the next
         // round.
-        if let Some(members) = starting {
-            let _ = shard.raft.initialize(members.clone()).await;
-            if shard.metrics().last_applied.is_some() {
+        if placement.starting.contains_key(&number) {
+            if let Some(members) = starting.filter(|_| !shard.is_member()) {
+                let _ = shard.raft.initialize(members.clone()).await;
+            }
+            // Afterwards, a first member that has no replica yet would open one with another id.
+            // Its vote would be lost, as if its disk had been replaced.
+            if shard.has_reached_all_voters() {
                 let command = Command::StartShard { shard: number };
                 let _ = self.context.submit(command).await;
             }
@@ -202,7 +206,8 @@ impl Replicas {
                 self.context
                     .tasks
                     .report(number, "open the replica", opened);
-                // While a shard is starting, a deleted replica would be opened again with the same id.
+                // While a shard is starting, a deleted replica would be opened again with the same
+                // id, and would have forgotten its votes and entries.
                 if self.is_placed_here(number) || placement.starting.contains_key(&number) {
                     unneeded_since.remove(&number);
                 } else if let Some(shard) = self.shards.get(number)

@@ -335,6 +335,20 @@ impl Shard {
         configs.all(|voters| 2 * voters.iter().filter(is_heard).count() > voters.len())
     }
 
+    /// Whether this replica leads, has applied an entry, and knows that each voter has stored one.
+    pub(crate) fn has_reached_all_voters(&self) -> bool {
+        self.with_metrics(|metrics| {
+            let Some(matched) = &metrics.replication else {
+                return false;
+            };
+            // Until a change of the voters is committed, the next leader may need the old ones.
+            let committed = metrics.committed_membership_config.voter_ids();
+            let mut voters = metrics.membership_config.voter_ids().chain(committed);
+            metrics.last_applied.is_some()
+                && voters.all(|node| matched.get(&node).is_some_and(Option::is_some))
+        })
+    }
+
     /// Whether a node has responded to this leader recently.
     pub(crate) fn is_alive(&self, metrics: &RaftMetrics<Types>, node: u64) -> bool {
         let heard = metrics

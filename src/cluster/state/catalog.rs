@@ -26,7 +26,7 @@ pub(crate) struct CatalogState {
     /// By shard: the numbers of the brokers that should have a replica. An initial shard is missing
     /// until the founder of the cluster has initialized it.
     pub(crate) placement: ReplicaSets,
-    /// The added shards that have not committed an entry yet, with their first members by node.
+    /// The added shards in which a voter may have no replica yet, with their first members by node.
     ///
     /// Each of these nodes initializes the shard with the same members, so there can be only one
     /// such Raft group, and any majority of them starts it.

@@ -217,17 +217,28 @@ fn an_added_shard_starts_without_any_one_of_its_founders() {
             create_events(&world, 4).await;
             assert_eq!(world.append_to_each("events").await, [0; 4]);
             world.assert_works().await;
-            assert!(
-                world
-                    .node(1)
-                    .context
-                    .metadata
-                    .placement()
-                    .starting
-                    .is_empty()
-            );
+            let placement = || world.node(1).context.metadata.placement();
+            until("it has started", || placement().starting.is_empty()).await;
         });
     }
+}
+
+#[test]
+fn a_founder_that_has_missed_the_start_of_a_shard_keeps_its_vote() {
+    Runtime::with_seed(3).block_on(async {
+        let mut world = World::with_orders().await;
+        world.node(1).controller.grow(4).await.unwrap();
+        assert!(world.node(3).shards.get(4).is_none());
+        let disk = world.stop(3).await;
+        sleep(3000).await;
+        create_events(&world, 4).await;
+        assert_eq!(world.append_to_each("events").await, [0; 4]);
+        // Only this disk is lost, so the other two brokers are a majority.
+        world.stop(2).await;
+        world.start(3, disk).await;
+        world.entered(3).await.unwrap();
+        assert_eq!(world.append_to_each("events").await, [1; 4]);
+    });
 }
 
 #[test]
