@@ -206,6 +206,13 @@ impl Controller {
         if count <= seen {
             return Ok(());
         }
+        // The founder may have records for these shards, and then has to add them itself.
+        if !placement.is_founded() {
+            bail!(
+                Unavailable,
+                "the cluster is still being founded: try again when its brokers are open"
+            );
+        }
         // A new shard has as many voters as the catalog, up to three.
         let voter_count = catalog.membership_config.voter_ids().count();
         let needed = voter_count.min(REPLICATION_FACTOR);
@@ -666,9 +673,7 @@ impl Controller {
                     .await?;
             }
         }
-        // The founder may still add shards of its own, until it has placed the initial ones.
-        let is_founded = placement.brokers.len() == placement.data_shards().count();
-        if is_founded && placement.level >= GROWTH_LEVEL {
+        if placement.is_founded() && placement.level >= GROWTH_LEVEL {
             let count = shard_count_for(staying.len());
             self.add_shards(count, &self.statuses.latest()).await?;
         }

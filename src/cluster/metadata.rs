@@ -67,6 +67,11 @@ impl Placement {
         1..=self.shard_count()
     }
 
+    /// Whether the founder has placed the initial shards, each after it has initialized it.
+    pub(crate) fn is_founded(&self) -> bool {
+        self.brokers.len() == self.shard_count() as usize
+    }
+
     /// The broker that should lead a shard.
     pub(crate) fn preferred_leader(&self, shard: u32) -> Option<u32> {
         // With two rules at the same time, brokers would hand a shard back and forth.

@@ -78,10 +78,7 @@ impl Replicas {
 
     /// Whether all replicas that are placed on this broker have caught up.
     pub(crate) fn has_all_shards(&self) -> bool {
-        let placement = self.context.metadata.placement();
-        // The founder places each initial shard after it has initialized it.
-        let is_placed = placement.brokers.len() == placement.data_shards().count();
-        is_placed && self.unready_shards().next().is_none()
+        self.context.metadata.placement().is_founded() && self.unready_shards().next().is_none()
     }
 
     /// The shards that are placed on this broker, and whose replica has not caught up yet.
