@@ -381,6 +381,8 @@ impl<'a> Logs<'a> {
                 let Some(found) = found.filter(|found| found.id() == topic.id()) else {
                     continue;
                 };
+                // It may have later partitions there, which are spread over more shards.
+                topic.extend_shards(&found.definition().shards);
                 for number in 0..found.partition_count() {
                     if found.shard_of(number) == shard {
                         self.find(topic.id(), number)?;

@@ -104,6 +104,29 @@ fn added_shards_are_in_a_backup_and_in_the_cluster_that_it_founds() -> Result<()
 }
 
 #[test]
+fn a_missing_shard_is_reported_if_only_another_directory_knows_its_partitions() -> Result<()> {
+    let (_network, mut servers) = three();
+    let (server, backup) = (&servers[0], SimDisk::new(7));
+    fill(&server.broker)?;
+    server.broker.backup_in(backup.root())?;
+    server.cluster.grow_shards(5)?;
+    // Each shard gets two partitions, so one of shard 5 comes before the last one of shard 4.
+    server
+        .broker
+        .alter_topic("orders", |options| options.partitions(13))?;
+    wait_for("replica of each shard", || {
+        let problems = server.cluster.describe().unwrap().problems();
+        problems.is_empty().then_some(())
+    });
+    let other = kill(servers.remove(0));
+    let cluster = other.root().open_directory("~cluster")?;
+    cluster.remove_directory("5")?;
+    let report = Cluster::detach_in(backup.root(), &[other.root()])?;
+    assert!(report.partitions.iter().any(|it| !it.has_replica));
+    Ok(())
+}
+
+#[test]
 fn the_last_directory_becomes_a_broker_and_founds_a_new_cluster() -> Result<()> {
     let disk = survivor(fill)?;
     let refused = Broker::options().open_in(disk.root()).unwrap_err();
