@@ -311,11 +311,11 @@ impl Cluster {
     /// The rack or the zone of this broker, so that replicas avoid sharing one.
     ///
     /// The replicas of each shard, and the brokers that vote on topics and groups, are spread over
-    /// as many racks as there are. So a cluster with three racks survives the loss of any one.
+    /// as many racks as there are. So a cluster with three racks of the same size survives the loss
+    /// of any one. Up to five brokers vote, so a rack with three of five brokers must not fail.
     ///
-    /// Give all brokers a rack, and each rack the same count of brokers. Among brokers with racks,
-    /// one without gets no replicas that another one can take. The name has 1 to 255 bytes, and can
-    /// change at each start.
+    /// Give all brokers a rack. Among brokers with racks, one without gets no replicas that another
+    /// one can take. The name has 1 to 255 bytes, and can change at each start.
     ///
     #[doc = example!(network)]
     /// let cluster = Cluster::new(1, "one", network.transport("one")).rack("eu-west-1a");
@@ -435,7 +435,8 @@ impl Cluster {
 
     /// Adds shards until the cluster has `count` of them, at most 100.
     ///
-    /// New topics and new partitions are spread over all shards. Existing partitions stay in theirs.
+    /// New topics and partitions are spread over all shards. Existing partitions stay in theirs.
+    /// Shards cannot be removed, and the journal of each replica takes up to 200 MB of the disk.
     ///
     /// A cluster begins with three shards. From ten brokers on, it adds shards by itself until it
     /// has one for each broker. So this call is only needed to plan ahead, for topics that more
