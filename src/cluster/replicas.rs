@@ -48,6 +48,8 @@ pub(crate) struct Replicas {
     router: Arc<Router>,
     controller: Arc<Controller>,
     statuses: Arc<Statuses>,
+    /// The shards of which the directory is known to have no files.
+    absent: Mutex<BTreeSet<u32>>,
     /// By shard: the last attempt to recover its replica.
     attempts: Mutex<BTreeMap<u32, Attempt>>,
 }
@@ -73,6 +75,7 @@ impl Replicas {
             controller,
             statuses,
             attempts: Mutex::default(),
+            absent: Mutex::default(),
         }
     }
 
@@ -114,6 +117,13 @@ impl Replicas {
         let starting = placement.starting.get(&number);
         let starting = starting.filter(|members| members.contains_key(&self.context.id));
         if self.shards.get(number).is_none() {
+            let is_needed =
+                is_founder || starting.is_some() || is_placed && self.is_placed_here(number);
+            if is_needed {
+                self.absent.lock().remove(&number);
+            } else if self.absent.lock().contains(&number) {
+                return Ok(());
+            }
             let names = self.context.directory.names()?;
             if names.contains(&format!("{number}{OLD}")) {
                 // An earlier deletion of the replica has failed halfway.
@@ -122,12 +132,8 @@ impl Replicas {
                 on_disk(move || remove_shard(&*directory, &broker.upgrade()?, number)).await?;
             }
             // The shard may still need the vote of a replica that is placed elsewhere by now.
-            let is_present = names.contains(&number.to_string());
-            if !(is_founder
-                || starting.is_some()
-                || is_present
-                || is_placed && self.is_placed_here(number))
-            {
+            if !is_needed && !names.contains(&number.to_string()) {
+                self.absent.lock().insert(number);
                 return Ok(());
             }
             let id = match starting {
