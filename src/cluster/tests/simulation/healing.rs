@@ -379,7 +379,7 @@ impl World {
 
 #[test]
 fn replicas_go_on_when_a_disk_that_another_program_has_filled_has_room_again() {
-    // With each of these sizes, another write finds no room.
+    // The brokers whose disks fill up, and the bytes that stay free.
     for (full, room) in [(&[2][..], 0), (&[2], 400), (&[3], 60_000), (&[1, 2, 3], 0)] {
         println!("{full:?}, {room}");
         Runtime::with_seed(1).block_on(async {
@@ -446,10 +446,7 @@ fn a_replica_with_damaged_files_joins_its_shard_again_under_a_new_id() {
             let disk = world.stop(2).await;
             // A broker that copied the partition would not have this damage.
             disk.flip_bit(&segment, 1400, 0).unwrap();
-            let (_, len) = disk.files().into_iter().find(|it| it.0 == place).unwrap();
-            for position in (16..len).step_by(8) {
-                disk.flip_bit(place, position, 0).unwrap();
-            }
+            ruin(&disk, place);
             world.old(1).append([Record::new("new")]).await.unwrap();
             world.start(2, disk).await;
             world.entered(2).await.unwrap();
@@ -521,5 +518,111 @@ fn a_running_replica_that_finds_damage_is_replaced_while_its_broker_serves() {
         world.until_healthy().await;
         assert_ne!(world.replica_id(3), Some(leader.id));
         world.assert_works().await;
+    });
+}
+
+impl World {
+    /// Creates `news` and appends to `old` until the journals have lost their earlier entries.
+    async fn outrun_journals(&self) {
+        let context = &self.node(1).context;
+        context.submit(create("news", 3)).await.unwrap();
+        for _ in 0..200 {
+            context.submit(create("news", 3)).await.unwrap_err();
+            self.old(1).append([Record::new(&[7; 200])]).await.unwrap();
+        }
+        sleep(2000).await;
+    }
+}
+
+#[test]
+fn a_snapshot_that_finds_no_room_is_installed_later() {
+    use openraft::storage::RaftStateMachine;
+    // The checkpoint of the catalog finds no room, or the new topic.
+    for write_count in [0, 3] {
+        Runtime::with_seed(1).block_on(async {
+            let world = World::with_segments().await;
+            world.cut_off(2);
+            world.outrun_journals().await;
+            let state = world.node(1).shards.catalog().machine.state();
+            let mut machine = world.node(2).shards.catalog().machine.clone();
+            let fault = Fault::new(Operation::TakeSpace).error(ErrorKind::NoSpace);
+            world.disk(2).inject(fault.after(write_count));
+            let meta = crate::cluster::state::SnapshotMeta {
+                last_log_id: state.applied,
+                last_membership: state.members.clone(),
+            };
+            machine.install_snapshot(&meta, state).await.unwrap_err();
+            until("it has the topic", || world.broker(2).topic("news").is_ok()).await;
+            world.net.0.lock().cut.clear();
+            sleep(3000).await;
+            world.until_healthy().await;
+            world.append_to_all("news", 1).await;
+            world.assert_works().await;
+            compare_states(&world.servers.lock());
+        });
+    }
+}
+
+#[test]
+fn a_replica_that_is_far_behind_replaces_a_partition_that_cannot_be_opened() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_segments().await;
+        let disk = world.stop(2).await;
+        ruin(&disk, "/old/0/state");
+        world.outrun_journals().await;
+        world.start(2, disk).await;
+        world.entered(2).await.unwrap();
+        world.assert_heals(2).await;
+        world.assert_reads_all(2, 0).await;
+    });
+}
+
+#[test]
+fn the_only_replica_is_not_replaced() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::new(1, STORM, 0).await;
+        world.entered(1).await.unwrap();
+        let disk = world.stop(1).await;
+        ruin(&disk, "/~cluster/2/checkpoint");
+        let error = world.refusal(world.options(1), disk).await;
+        assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
+    });
+}
+
+/// Damages a small file in so many places that no spare copy in it helps.
+fn ruin(disk: &SimDisk, path: &str) {
+    let (_, len) = disk.files().into_iter().find(|it| it.0 == path).unwrap();
+    for position in (16..len).step_by(8) {
+        disk.flip_bit(path, position, 0).unwrap();
+    }
+}
+
+#[test]
+fn a_command_that_finds_no_room_is_finished_later() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_segments().await;
+        let (context, log) = (world.node(1).context.clone(), world.old(1));
+
+        for write_count in 0..size(16, 40, 100) {
+            // Each round, a later write fails. The records of one proposal need several segments.
+            let fault = Fault::new(Operation::TakeSpace).error(ErrorKind::NoSpace);
+            world.disk(2).inject(fault.after(write_count));
+            let id = 100 + u128::from(write_count);
+            context.submit(create("news", id)).await.unwrap();
+            for append in [(); 3].map(|()| log.append([Record::new(&[7; 3000])])) {
+                append.await.unwrap();
+            }
+            let broker = world.broker(2);
+            let end = log.known_offsets().end;
+            let own = broker.topic("old").unwrap().log(0).unwrap();
+            until("broker 2 has the records", || own.bounds.end() == end).await;
+            until("it has the topic", || broker.topic("news").is_ok()).await;
+            context.submit(delete("news", id)).await.unwrap();
+            until("it has deleted it", || broker.topic("news").is_err()).await;
+            world.until_healthy().await;
+        }
+
+        world.assert_works().await;
+        compare_states(&world.servers.lock());
     });
 }
