@@ -34,6 +34,8 @@ use std::time::Duration;
 
 /// The suffix of a shard's directory while it is being removed.
 pub(crate) const OLD: &str = "-old";
+/// Like [`OLD`], for a damaged replica whose partitions stay for the next one.
+const DAMAGED: &str = "-damaged";
 /// How long a new broker waits for its vote, first in the catalog and then in the data shards. It
 /// gets none if the learner that would be promoted with it does not respond. Both waits together
 /// are shorter than the default `open_timeout`.
@@ -124,7 +126,13 @@ impl Replicas {
             } else if self.absent.lock().contains(&number) {
                 return Ok(());
             }
-            let names = self.context.directory.names()?;
+            let mut names = self.context.directory.names()?;
+            if names.contains(&format!("{number}{DAMAGED}")) {
+                // The replacement of a damaged replica was interrupted.
+                let directory = self.context.directory.clone();
+                on_disk(move || remove_damaged(&*directory, number)).await?;
+                names = self.context.directory.names()?;
+            }
             if names.contains(&format!("{number}{OLD}")) {
                 // An earlier deletion of the replica has failed halfway.
                 let (directory, broker) =
@@ -628,18 +636,21 @@ impl Replicas {
             found => found?,
         };
         let directory = self.context.directory.clone();
-        on_disk(move || directory.rename(&number.to_string(), &format!("{number}{OLD}"))).await?;
+        // The name tells the next attempt what becomes of the partitions.
+        let suffix = if keeps_partitions { DAMAGED } else { OLD };
+        let new_name = format!("{number}{suffix}");
+        on_disk(move || directory.rename(&number.to_string(), &new_name)).await?;
         self.shards.remove(number);
         tracing::warn!(broker = own, shard = number, %error, "a damaged replica is replaced");
         // After an error or a crash from here on, the broker finds a replica that was being
         // deleted, or a new one that stops at the same partition.
         let directory = self.context.directory.clone();
         let clear = move || {
-            // `remove_shard` empties the partitions unless they belong to a new replica.
             if keeps_partitions {
-                directory.create_directory(&number.to_string())?;
+                remove_damaged(&*directory, number)?;
+            } else {
+                remove_shard(&*directory, &broker, number)?;
             }
-            remove_shard(&*directory, &broker, number)?;
             // Even if the shard is placed elsewhere: the leader forgets the old replica only when
             // it has a successor.
             directory.create_directory(&number.to_string())?;
@@ -689,6 +700,15 @@ pub(crate) fn remove_shard(directory: &dyn Directory, broker: &Broker, number: u
     }
     // Remove the directory last, because it marks the deletion as unfinished.
     directory.remove_directory(&format!("{number}{OLD}"))
+}
+
+/// Puts an empty directory in the place of a damaged replica that was renamed. The partitions stay.
+fn remove_damaged(directory: &dyn Directory, number: u32) -> Result<()> {
+    // Sync the rename first: a power cut must not bring the replica back without some of its files.
+    directory.sync()?;
+    directory.create_directory(&number.to_string())?;
+    directory.sync()?;
+    directory.remove_directory(&format!("{number}{DAMAGED}"))
 }
 
 /// The error that the users of a failed replica get.

@@ -626,3 +626,29 @@ fn a_command_that_finds_no_room_is_finished_later() {
         compare_states(&world.servers.lock());
     });
 }
+
+#[test]
+fn the_partitions_of_a_damaged_replica_stay_if_its_replacement_is_interrupted() {
+    use crate::disk::{Fault, Operation};
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_segments().await;
+        sleep(10_000).await;
+        // A broker that copied the partition would not have this damage.
+        world.damage(2, 0);
+        let replica = world.node(2).shards.get(2).unwrap();
+        replica
+            .stop(&error!(Corrupt, "the journal is damaged"))
+            .await;
+        // The directory of the new replica cannot be created at the first attempt.
+        let fault = Fault::new(Operation::Create).error(ErrorKind::NoSpace);
+        world.disk(2).inject(fault);
+        until("there is a new replica", || {
+            world.replica_id(2).is_some_and(|id| id != replica.id)
+        })
+        .await;
+        world.until_healthy().await;
+        let log = world.broker(2).topic("old").unwrap().log(0).unwrap();
+        let damage = crate::log::repair::verify(&log, &mut |_| {}).unwrap();
+        assert!(!damage.is_empty());
+    });
+}
