@@ -224,6 +224,8 @@ impl Replicas {
                 } else if let Some(shard) = self.shards.get(number)
                     && Types::now() - *unneeded_since.entry(number).or_insert_with(Types::now)
                         > self.context.options.unneeded_max
+                    // The leader forgets a discarded replica only while that has a successor.
+                    && !self.statuses.has_predecessor(number, shard.id)
                 {
                     let deleted = self.delete_replica(&shard).await;
                     self.context

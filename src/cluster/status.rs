@@ -377,14 +377,25 @@ impl Statuses {
 
     /// Whether the leader of a shard has said that a replica of this broker votes.
     pub(crate) fn has_vote_in(&self, shard: u32) -> bool {
+        self.own_members(shard).values().any(|has_vote| *has_vote)
+    }
+
+    /// Whether the leader of a shard still lists an earlier replica of this broker than `replica`.
+    pub(crate) fn has_predecessor(&self, shard: u32, replica: u64) -> bool {
+        self.own_members(shard).keys().any(|id| *id != replica)
+    }
+
+    /// The ids of this broker's replicas that the leader of a shard lists, and whether each votes.
+    fn own_members(&self, shard: u32) -> BTreeMap<u64, bool> {
         let own = self.context.options.member.number;
         let heard = self.heard.lock();
         let alive = heard.values().filter(|heard| self.is_alive(heard));
         let alive: Vec<_> = alive.map(|heard| &*heard.status).collect();
-        find_leader(shard, &alive).is_some_and(|(_, leader)| {
-            let mut members = leader.members.values();
-            members.any(|member| member.broker == own && member.has_vote)
-        })
+        let Some((_, leader)) = find_leader(shard, &alive) else {
+            return BTreeMap::new();
+        };
+        let members = leader.members.iter().filter(|(_, it)| it.broker == own);
+        members.map(|(id, it)| (*id, it.has_vote)).collect()
     }
 
     /// Adds which brokers are alive and which replicas are in sync.

@@ -652,3 +652,31 @@ fn the_partitions_of_a_damaged_replica_stay_if_its_replacement_is_interrupted() 
         assert!(!damage.is_empty());
     });
 }
+
+#[test]
+fn a_replica_that_is_damaged_while_it_moves_away_does_not_stay_a_member() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let (source, target) = world.add_broker().await;
+        // The move takes longer than an unneeded replica is kept.
+        world.cut_off(target);
+        sleep(3000).await;
+        let controller = world.node(1).controller.clone();
+        controller.move_replica(2, source, target).await.unwrap();
+        sleep(7000).await;
+        let replica = world.node(source).shards.get(2).unwrap();
+        replica
+            .stop(&error!(Corrupt, "the journal is damaged"))
+            .await;
+        sleep(20_000).await;
+        world.net.0.lock().cut.clear();
+        sleep(20_000).await;
+        // A member that never responds would keep all tombstones from being removed.
+        until("the source is no member", || {
+            world.node(target).shards.get(2).is_some_and(|shard| {
+                shard.is_member() && shard.members().nodes().all(|(_, it)| it.number != source)
+            })
+        })
+        .await;
+    });
+}
