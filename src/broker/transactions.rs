@@ -487,7 +487,7 @@ impl Broker {
         let Some((key, partitions)) = open else {
             return Ok(());
         };
-        let incomplete = self.find_incomplete(&partitions, producer.id).await;
+        let incomplete = self.find_incomplete(&partitions, producer.id).await?;
         // A client may have repeated its request at another broker meanwhile, and begun its next
         // transaction. This request must not end that one.
         let has_moved_on = self.read_transactions(|all| {
@@ -516,12 +516,15 @@ impl Broker {
     /// Finds a partition that has deleted records of a producer's open transaction. In a cluster,
     /// all leaders are asked at the same time.
     ///
-    /// A partition that cannot answer deletes nothing either. Its marker will report the error.
+    /// A partition that fails deletes nothing either. Its marker will report the error.
+    ///
+    /// # Errors
+    /// `Unavailable` if a leader does not respond. It may have deleted records all the same.
     async fn find_incomplete<'a>(
         &self,
         partitions: impl IntoIterator<Item = &'a TopicPartition>,
         producer_id: i64,
-    ) -> Option<&'a TopicPartition> {
+    ) -> Result<Option<&'a TopicPartition>> {
         let ask = |partition| {
             let log = self.partition_if_exists(partition).ok()??;
             let query = OffsetQuery::TransactionStart(producer_id);
@@ -529,15 +532,21 @@ impl Broker {
         };
         let queries: Vec<_> = partitions.into_iter().filter_map(ask).collect();
         for (partition, query) in queries {
-            if let Ok(offsets) = self.wait_for(query).await
-                && offsets
-                    .found
-                    .is_some_and(|(first, _)| first < offsets.log_start)
+            let offsets = match self.wait_for(query).await {
+                Ok(offsets) => offsets,
+                Err(error) if error.kind() == ErrorKind::Unavailable => {
+                    return Err(error.at(partition));
+                }
+                Err(_) => continue,
+            };
+            if offsets
+                .found
+                .is_some_and(|(first, _)| first < offsets.log_start)
             {
-                return Some(partition);
+                return Ok(Some(partition));
             }
         }
-        None
+        Ok(None)
     }
 
     /// Ends a transaction for which a timer has fired.

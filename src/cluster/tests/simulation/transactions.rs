@@ -342,3 +342,28 @@ fn a_transaction_whose_records_were_deleted_is_not_committed() {
         assert_eq!(results, [Ok(()), Err(ErrorKind::Conflict)]);
     });
 }
+
+#[test]
+fn a_transaction_is_not_committed_while_no_leader_can_say_that_it_is_complete() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let job = Job {
+            id: "left".into(),
+            servers: world.servers.clone(),
+            is_over: Arc::default(),
+            outcomes: Mutex::default(),
+            last_epoch: Mutex::default(),
+        };
+        let (producer, _) = job.init().await.unwrap();
+        job.write(producer, 0, 0, 0).await.unwrap();
+        sleep(300).await;
+        // The catalog goes on, and so does the replica of broker 1.
+        for number in [2, 3] {
+            let replica = world.node(number).shards.get(2).unwrap();
+            replica.stop(&error!(Io, "the disk has failed")).await;
+        }
+        let broker = world.broker(1);
+        let commit = broker.end_transaction(&job.id, producer, Outcome::Committed, None);
+        assert_eq!(commit.await.unwrap_err().kind(), ErrorKind::Unavailable);
+    });
+}
