@@ -504,6 +504,17 @@ impl Broker {
         if let Err(error) = self.abort_or_finish(id, key).await {
             self.monitor().failed_once(Activity::Commit, &error);
         }
+        // An earlier copy of this request may have decided on the commit before the deletion.
+        let is_committed = self.read_transactions(|all| {
+            let status = all.get(id).filter(|it| it.key() == key).map(|it| it.status);
+            matches!(
+                status,
+                Some(Status::Ending(Outcome::Committed) | Status::Ended(Outcome::Committed))
+            )
+        })?;
+        if is_committed {
+            return Ok(());
+        }
         let error = error!(
             Conflict,
             "the transaction is aborted, because `disk_bytes_max` or `delete_records` has deleted \
