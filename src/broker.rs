@@ -177,7 +177,8 @@ impl BrokerOptions {
         /// [`offsets_have_expired`](crate::Consumer::offsets_have_expired).
         ///
         /// A consumer that uses `assign` is no member. Its offsets are kept for this time after its
-        /// last commit, even while it still runs. In a cluster, the longest time of all brokers counts.
+        /// last commit, even while it still runs. In a cluster, the leader of the catalog takes the
+        /// longest time of the brokers that it has heard from since its start.
         ///
         #[doc = setter_example!()]
         /// // Each visitor of a web page gets a group of its own.
