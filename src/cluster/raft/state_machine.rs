@@ -96,8 +96,11 @@ pub(crate) fn initial_state(broker: &Broker, shard: u32) -> Result<State> {
 pub(crate) struct StateMachine {
     shard: u32,
     inner: Arc<Mutex<Inner>>,
-    /// Held while files are written, and taken before `inner`.
-    is_stopped: Arc<RwLock<bool>>,
+    /// Counts how often the replica had been resumed when this handle was made.
+    generation: u64,
+    /// The generation that may write, or `None` after [`StateMachine::stop`]. Held while files are
+    /// written, and taken before `inner`.
+    writer: Arc<RwLock<Option<u64>>>,
     broker: WeakBroker,
     journal: Journal,
     checkpoint: Arc<CheckpointFile>,
@@ -155,7 +158,8 @@ impl StateMachine {
         let machine = Self {
             shard,
             inner,
-            is_stopped: Arc::default(),
+            generation: 0,
+            writer: Arc::new(RwLock::new(Some(0))),
             broker,
             journal,
             checkpoint,
@@ -194,10 +198,13 @@ impl StateMachine {
     /// Opening the files again would not do: the state of the catalog would go back to its
     /// checkpoint, while consumers read it.
     pub(crate) fn resume(&self) -> Result<(Self, Journal)> {
-        *self.is_stopped.write() = true;
+        let mut writer = self.writer.write();
+        let generation = writer.ok_or_else(|| self.closed())? + 1;
+        *writer = Some(generation);
         let journal = self.journal.reopen()?;
+        drop(writer);
         let machine = Self {
-            is_stopped: Arc::default(),
+            generation,
             journal: journal.clone(),
             ..self.clone()
         };
@@ -213,30 +220,31 @@ impl StateMachine {
     /// Waits for running writes, and refuses later ones. Afterwards the files can be deleted, and a
     /// new replica can take their place.
     pub(crate) fn stop(&self) {
-        *self.is_stopped.write() = true;
+        *self.writer.write() = None;
         self.journal.abandon();
     }
 
     /// Returns a guard that makes [`StateMachine::stop`] wait. Fails if that was called before.
-    pub(crate) fn begin_writing(&self) -> Result<RwLockReadGuard<'_, bool>> {
-        self.unless_stopped(self.is_stopped.read())
+    pub(crate) fn begin_writing(&self) -> Result<RwLockReadGuard<'_, Option<u64>>> {
+        self.unless_stopped(self.writer.read())
     }
 
     /// Like [`StateMachine::begin_writing`], but also blocks all other writes, so that partitions
     /// can be replaced.
-    pub(crate) fn begin_writing_alone(&self) -> Result<RwLockWriteGuard<'_, bool>> {
-        self.unless_stopped(self.is_stopped.write())
+    pub(crate) fn begin_writing_alone(&self) -> Result<RwLockWriteGuard<'_, Option<u64>>> {
+        self.unless_stopped(self.writer.write())
     }
 
-    fn unless_stopped<G: std::ops::Deref<Target = bool>>(&self, is_stopped: G) -> Result<G> {
-        if *is_stopped {
-            bail!(
-                Closed,
-                "the replica of shard {} was closed or deleted",
-                self.shard
-            );
+    fn unless_stopped<G: std::ops::Deref<Target = Option<u64>>>(&self, writer: G) -> Result<G> {
+        if *writer != Some(self.generation) {
+            return Err(self.closed());
         }
-        Ok(is_stopped)
+        Ok(writer)
+    }
+
+    fn closed(&self) -> Error {
+        let shard = self.shard;
+        error!(Closed, "the replica of shard {shard} was closed or deleted")
     }
 
     /// Calls `act` with the state, on a blocking thread, because its lock is held during disk work.
