@@ -184,13 +184,9 @@ impl CatalogCopy {
     /// Adds the purges of the data shards in the directory `~cluster`. Call this after the
     /// partitions were copied, so that it covers all tombstones that the copies lack.
     pub(crate) fn read_purges(&mut self, directory: &dyn Directory) -> Result<()> {
-        let is_compacted = |topic: &TopicState| {
-            parse_settings(&topic.settings)
-                .is_ok_and(|topic| topic.options.compaction.tombstone_age().is_some())
-        };
-        let mut topics = self.state.iter().flat_map(|it| it.catalog.topics.values());
-        if !topics.any(is_compacted) {
-            // Replaying the journals takes some time.
+        let has_groups = |it: &State| !it.catalog.coordinator.lock().offsets().groups.is_empty();
+        if !self.state.as_ref().is_some_and(has_groups) {
+            // Only committed offsets need the counts, and replaying the journals takes some time.
             return Ok(());
         }
         for shard in &self.shards {
