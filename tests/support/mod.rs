@@ -6,6 +6,8 @@
 //!     ANNALS_SECONDS=60             no suite runs longer than this
 //!     ANNALS_SEED=4711              runs only this seed of a suite, to repeat a failure
 //! ```
+//!
+//! At full size, a suite goes on after a seed has failed, and lists such seeds at its end.
 #![allow(dead_code, unreachable_pub, reason = "shared by several test binaries")]
 
 pub mod events;
@@ -17,10 +19,12 @@ pub mod loop_disk;
 pub mod process;
 
 use annals::{PartitionOptions, TopicOptions};
+use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime};
 
 /// The variable with the command of the emulator that runs this program, if there is one.
@@ -92,17 +96,22 @@ fn repeat_until(
     let first_seed = size(0, 0, now << 24);
     let next_seed = AtomicU64::new(first_seed);
     let seconds = time_limit();
-    let (started, done, has_failed) = (Instant::now(), AtomicU64::new(0), AtomicBool::new(false));
+    let (started, done) = (Instant::now(), AtomicU64::new(0));
+    // A long run goes on after a failure, because another seed may find another bug.
+    let (failures, failures_max) = (Mutex::new(Vec::new()), size(1, 1, 20) as usize);
     let work = || {
         while !is_reached(done.load(Relaxed), started.elapsed())
             && started.elapsed() < seconds
-            && !has_failed.load(Relaxed)
+            && failures.lock().unwrap().len() < failures_max
         {
             let seed = next_seed.fetch_add(1, Relaxed);
             match catch_unwind(AssertUnwindSafe(|| run(seed))) {
                 Ok(count) => drop(done.fetch_add(count, Relaxed)),
-                Err(_) => {
-                    has_failed.store(true, Relaxed);
+                Err(panic) => {
+                    failures
+                        .lock()
+                        .unwrap()
+                        .push(format!("ANNALS_SEED={seed}: {}", summary_of(&*panic)));
                     let test = std::thread::current().name().unwrap_or_default().to_owned();
                     eprintln!(
                         "{what}: failed after {:.1?}. Repeat with: ANNALS_SEED={seed} cargo test \
@@ -122,12 +131,26 @@ fn repeat_until(
                 .expect("threads can be started");
         }
     });
-    assert!(!has_failed.into_inner(), "{what}: see above");
+
     let (done, seeds) = (done.into_inner(), next_seed.into_inner() - first_seed);
     println!(
         "figure: {what}: {done} in {:.0?}, from {seeds} seeds. The goal is {goal}",
         started.elapsed()
     );
+    let failures = failures.into_inner().unwrap();
+    assert!(
+        failures.is_empty(),
+        "{what}: these seeds have failed, see above:\n{}",
+        failures.join("\n")
+    );
+}
+
+/// The beginning of the message of a panic.
+fn summary_of(panic: &(dyn Any + Send)) -> String {
+    let message = panic.downcast_ref::<String>().map(String::as_str);
+    let message = message.or(panic.downcast_ref::<&str>().copied());
+    let first_line = message.and_then(|message| message.lines().next());
+    first_line.unwrap_or_default().chars().take(200).collect()
 }
 
 /// No suite shall run longer than this.
