@@ -23,8 +23,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The pause before a request is retried.
-pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// The shortest pause before a request is retried.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// How often a leader enforces retention and checks whether another replica should lead.
 pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -193,6 +193,12 @@ impl Context {
         let (now, interval) = (Types::now(), self.options.timing.heartbeat);
         let since_tick = (now - self.started_at).as_nanos() % interval.as_nanos();
         Types::sleep_until(now + interval - Duration::from_nanos(since_tick as u64)).await;
+    }
+
+    /// Waits before a request is retried. Most retries wait for an election, whose length follows
+    /// from the heartbeat.
+    pub(crate) async fn pause_before_retry(&self) {
+        Types::sleep(RETRY_PAUSE.max(self.timing().heartbeat / 10)).await;
     }
 
     pub(crate) fn is_stopped(&self) -> bool {

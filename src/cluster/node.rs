@@ -4,7 +4,7 @@ use crate::broker::{Broker, CATALOG_COPY, CLUSTER_DIRECTORY};
 use crate::cluster::bootstrap::{Bootstrap, stored_catalog};
 use crate::cluster::catch_up::read_records;
 use crate::cluster::codec::Mirrored;
-use crate::cluster::context::{Context, NodeOptions, RETRY_PAUSE};
+use crate::cluster::context::{Context, NodeOptions};
 use crate::cluster::controller::Controller;
 use crate::cluster::disk_limit::enforce_disk_limit;
 use crate::cluster::message::{ReadResponse, Request};
@@ -184,7 +184,7 @@ impl Node {
             .await
             .is_err()
         {
-            Types::sleep(RETRY_PAUSE).await;
+            self.context.pause_before_retry().await;
             self.shards.ensure_running()?;
         }
         // The Kafka server of the previous process is gone. A new one advertises its own address.
@@ -197,11 +197,11 @@ impl Node {
             if withdrawn.await.is_ok() {
                 break;
             }
-            Types::sleep(RETRY_PAUSE).await;
+            self.context.pause_before_retry().await;
             self.shards.ensure_running()?;
         }
         while !self.shards.has_replica(CATALOG) {
-            Types::sleep(RETRY_PAUSE).await;
+            self.context.pause_before_retry().await;
             self.shards.ensure_running()?;
         }
         if metadata.placement().level >= GROWTH_LEVEL {
@@ -214,7 +214,7 @@ impl Node {
             for number in metadata.placement().data_shards() {
                 self.replicas.open_shard(number).await?;
             }
-            Types::sleep(RETRY_PAUSE).await;
+            self.context.pause_before_retry().await;
             self.shards.ensure_recoverable()?;
             match self.shards.ensure_running() {
                 // The caller should hear of this now, and not after `open_timeout`.
@@ -259,7 +259,7 @@ impl Node {
             let rack = rack.clone();
             let command = crate::replication::Command::SetRack { broker, rack };
             if self.context.submit(command).await.is_err() {
-                Types::sleep(RETRY_PAUSE).await;
+                self.context.pause_before_retry().await;
             }
         }
     }

@@ -5,7 +5,7 @@
 //! it says where a log ends, the leader passes Raft's read barrier.
 
 use crate::cluster::codec::Mirrored;
-use crate::cluster::context::{Context, RETRY_PAUSE};
+use crate::cluster::context::Context;
 use crate::cluster::message::{Query, ReadRequest, ReadResponse, Request};
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::router::Router;
@@ -166,7 +166,7 @@ impl Reads {
                 break result;
             }
             failure_count += 1;
-            Types::sleep(RETRY_PAUSE).await;
+            self.context.pause_before_retry().await;
         };
         if has_marked {
             self.stalled.lock().remove(&shard);

@@ -3,7 +3,7 @@
 //! is full or its files are damaged, the broker recovers it.
 
 use crate::broker::Broker;
-use crate::cluster::context::{Context, MAINTENANCE_INTERVAL, RETRY_PAUSE};
+use crate::cluster::context::{Context, MAINTENANCE_INTERVAL};
 use crate::cluster::controller::Controller;
 use crate::cluster::events::watch_shard;
 use crate::cluster::message::Request;
@@ -349,7 +349,7 @@ impl Replicas {
                     self.router.forget_leader(shard.number);
                 }
             }
-            Types::sleep(RETRY_PAUSE).await;
+            self.context.pause_before_retry().await;
         }
         let mut compared_at = Types::now();
         while shard.ensure_running().is_ok() {
@@ -380,7 +380,7 @@ impl Replicas {
             match self.verify_replica(shard).await {
                 _ if shard.ensure_running().is_err() => return,
                 Ok(true) => break report(Ok(())),
-                Ok(false) => Types::sleep(RETRY_PAUSE).await,
+                Ok(false) => self.context.pause_before_retry().await,
                 Err(error) if error.kind() == ErrorKind::Diverged => shard.stop(&error).await,
                 Err(error) => {
                     report(Err(error));
@@ -391,7 +391,7 @@ impl Replicas {
         let end = Types::now() + VOTE_TIMEOUT;
         while shard.gets_vote(&self.shards.wanted(number)) && Types::now() < end {
             // Until this replica votes, the shard may depend on a single disk.
-            Types::sleep(RETRY_PAUSE).await;
+            self.context.pause_before_retry().await;
         }
         shard.is_ready.store(true, Ordering::Release);
         tracing::info!(broker, shard = number, "a replica has caught up");

@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::broker::{Leaders, Leadership};
 use crate::cluster::command::Proposal;
-use crate::cluster::context::{Context, RETRY_PAUSE};
+use crate::cluster::context::Context;
 use crate::cluster::message::Request;
 use crate::cluster::shard::Shard;
 use crate::cluster::shards::Shards;
@@ -52,7 +52,7 @@ impl Router {
             loop {
                 let sending = async {
                     match self.propose(shard, &proposal).await {
-                        None => Types::sleep(RETRY_PAUSE).await,
+                        None => self.context.pause_before_retry().await,
                         // The local replica completes the proposal when it applies the entry.
                         Some(_) if self.shards.has_replica(shard) => {
                             Types::sleep(self.context.timing().timeout_for(proposal.0.len())).await
