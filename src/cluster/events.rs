@@ -187,7 +187,10 @@ pub(super) fn watch_shard(
             }
             last_leader = leader;
             let [old, new] = [&before, &now].map(|state| &state.committed_membership_config);
-            report_members(broker, shard, old.membership(), new.membership());
+            // The metrics change with each request of the leader, and the members seldom do.
+            if old.log_id() != new.log_id() {
+                report_members(broker, shard, old.membership(), new.membership());
+            }
             before = now;
             if receiver.changed().await.is_err() {
                 return;
