@@ -10,18 +10,19 @@ use futures_util::future::{BoxFuture, FutureExt};
 use openraft::AsyncRuntime;
 use openraft::alias::AsyncRuntimeOf;
 use openraft::async_runtime::watch::{self as traits, RecvError, SendError};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::oneshot;
 
 openraft::declare_raft_types!(pub(crate) Defaults: D = String, R = ());
 
@@ -46,7 +47,14 @@ struct Executor {
     tasks: Vec<Option<(BoxFuture<'static, ()>, Waker)>>,
     free_slots: Vec<usize>,
     woken: Woken,
+    /// The process of the task that is being polled.
+    process: u32,
+    /// The tasks of these processes are not polled before these times.
+    suspended: BTreeMap<u32, Instant>,
 }
+
+/// The process of the tasks that belong to no broker.
+const TEST_PROCESS: u32 = 0;
 
 /// The tasks to poll next. Other threads may add to it.
 type Woken = Arc<Mutex<VecDeque<Arc<Task>>>>;
@@ -55,15 +63,18 @@ type Woken = Arc<Mutex<VecDeque<Arc<Task>>>>;
 struct Task {
     /// `None` for the future of `block_on`.
     slot: Option<usize>,
+    /// A task belongs to the process of the task that has spawned it.
+    process: u32,
     /// Stays set when the task has ended, because another task may get its slot.
     is_queued: AtomicBool,
     woken: Woken,
 }
 
 impl Task {
-    fn start(slot: Option<usize>, woken: &Woken) -> Waker {
+    fn start(slot: Option<usize>, process: u32, woken: &Woken) -> Waker {
         let waker = Waker::from(Arc::new(Self {
             slot,
+            process,
             is_queued: AtomicBool::new(false),
             woken: woken.clone(),
         }));
@@ -96,8 +107,32 @@ impl Wake for Task {
     }
 }
 
+impl Executor {
+    /// Enters the process of a task. If that is suspended, this returns `false`, and wakes the task
+    /// again when the process goes on.
+    fn switch_to(&mut self, task: &Arc<Task>) -> bool {
+        self.process = task.process;
+        match self.suspended.get(&task.process) {
+            Some(&end) if self.now < end => {
+                // The tasks of a process that goes on run in any order.
+                let key = (end, self.random.u64(1 << 63..));
+                self.timers.insert(key, task.clone().into());
+                false
+            }
+            _ => true,
+        }
+    }
+}
+
 fn executor<T>(act: impl FnOnce(&mut Executor) -> T) -> T {
     EXECUTOR.with_borrow_mut(|executor| act(executor.as_mut().expect("`block_on` is running")))
+}
+
+fn as_process<T>(process: u32, act: impl FnOnce() -> T) -> T {
+    let before = executor(|executor| std::mem::replace(&mut executor.process, process));
+    let result = act();
+    executor(|executor| executor.process = before);
+    result
 }
 
 /// Drops the remaining tasks and the executor when `block_on` returns or panics.
@@ -128,6 +163,25 @@ impl Runtime {
     pub(crate) fn below(end: u64) -> u64 {
         executor(|executor| executor.random.u64(..end))
     }
+
+    /// Polls a future so that the tasks that it spawns belong to a process.
+    pub(crate) async fn in_process<T>(process: u32, future: impl Future<Output = T>) -> T {
+        let mut future = pin!(future);
+        poll_fn(|context| as_process(process, || future.as_mut().poll(context))).await
+    }
+
+    /// Spawns a task that belongs to a process.
+    pub(crate) fn spawn_in<T: Send + 'static>(
+        process: u32,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> oneshot::Receiver<T> {
+        as_process(process, || Self::spawn(task))
+    }
+
+    /// Lets no task of a process run before `end`, as the signal `SIGSTOP` does.
+    pub(crate) fn suspend(process: u32, end: Instant) {
+        executor(|executor| executor.suspended.insert(process, end));
+    }
 }
 
 impl AsyncRuntime for Runtime {
@@ -157,10 +211,12 @@ impl AsyncRuntime for Runtime {
             tasks: Vec::new(),
             free_slots: Vec::new(),
             woken: woken.clone(),
+            process: TEST_PROCESS,
+            suspended: BTreeMap::new(),
         }));
         let _leave = Leave;
         let mut future = pin!(future);
-        let waker = Task::start(None, &woken);
+        let waker = Task::start(None, TEST_PROCESS, &woken);
         loop {
             let next = woken.lock().pop_front();
             let Some(task) = next else {
@@ -173,6 +229,9 @@ impl AsyncRuntime for Runtime {
                 continue;
             };
             task.is_queued.store(false, Ordering::Release);
+            if !executor(|executor| executor.switch_to(&task)) {
+                continue;
+            }
             if let Some(slot) = task.slot {
                 task.poll(slot, &woken);
             } else if let Poll::Ready(output) =
@@ -189,13 +248,19 @@ impl AsyncRuntime for Runtime {
         T::Output: Send + 'static,
     {
         let (sender, receiver) = oneshot::channel();
-        let future = future.map(|output| drop(sender.send(output))).boxed();
+        // Some futures are large, and `map` would copy them.
+        let future = Box::pin(future)
+            .map(|output| drop(sender.send(output)))
+            .boxed();
         executor(|executor| {
             let slot = executor.free_slots.pop().unwrap_or(executor.tasks.len());
             if slot >= executor.tasks.len() {
                 executor.tasks.resize_with(slot + 1, || None);
             }
-            executor.tasks[slot] = Some((future, Task::start(Some(slot), &executor.woken)));
+            executor.tasks[slot] = Some((
+                future,
+                Task::start(Some(slot), executor.process, &executor.woken),
+            ));
         });
         receiver
     }
@@ -214,10 +279,13 @@ impl AsyncRuntime for Runtime {
     }
 
     fn sleep_until(deadline: Instant) -> Sleep {
-        Sleep(executor(|executor| {
+        executor(|executor| {
             executor.timer_count += 1;
-            (deadline, executor.timer_count)
-        }))
+            Sleep {
+                key: (deadline, executor.timer_count),
+                waker: None,
+            }
+        })
     }
 
     fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> Timeout<F> {
@@ -243,18 +311,27 @@ pub(crate) async fn nap(micros: u64) {
     Runtime::sleep(Duration::from_micros(1 + Runtime::below(micros))).await;
 }
 
-/// A timer, with its deadline and its number.
-pub(crate) struct Sleep((Instant, u64));
+/// A timer.
+pub(crate) struct Sleep {
+    /// The deadline and the number of the timer.
+    key: (Instant, u64),
+    /// The waker that the executor has for it.
+    waker: Option<Waker>,
+}
 
 impl Future for Sleep {
     type Output = ();
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let waker = context.waker();
         executor(|executor| {
-            if executor.now >= self.0.0 {
+            if executor.now >= self.key.0 {
                 return Poll::Ready(());
             }
-            executor.timers.insert(self.0, context.waker().clone());
+            if !self.waker.as_ref().is_some_and(|own| own.will_wake(waker)) {
+                executor.timers.insert(self.key, waker.clone());
+                self.waker = Some(waker.clone());
+            }
             Poll::Pending
         })
     }
@@ -262,7 +339,9 @@ impl Future for Sleep {
 
 impl Drop for Sleep {
     fn drop(&mut self) {
-        EXECUTOR.with_borrow_mut(|executor| executor.as_mut()?.timers.remove(&self.0));
+        if self.waker.is_some() {
+            EXECUTOR.with_borrow_mut(|executor| executor.as_mut()?.timers.remove(&self.key));
+        }
     }
 }
 
@@ -337,85 +416,156 @@ impl SubAssign<Duration> for Instant {
     }
 }
 
-/// tokio's watch channel, but its receivers wait in one queue.
+/// A watch channel whose receivers are woken in the order in which they began to wait.
 pub(crate) struct Watch;
-pub(crate) struct WatchSender<T>(watch::Sender<T>, NotifyOnDrop);
-pub(crate) struct WatchReceiver<T>(watch::Receiver<T>, Arc<Notify>);
+pub(crate) struct WatchSender<T>(Arc<Watched<T>>);
 
-/// Lets the receivers see that a sender is gone. It is dropped after tokio's sender.
-#[derive(Clone, Default)]
-struct NotifyOnDrop(Arc<Notify>);
+pub(crate) struct WatchReceiver<T> {
+    watched: Arc<Watched<T>>,
+    /// The last version that this receiver has seen.
+    seen: u64,
+    /// The waker that the next version after `seen` will wake.
+    waker: Option<Waker>,
+}
 
-impl Drop for NotifyOnDrop {
-    fn drop(&mut self) {
-        self.0.notify_waiters();
-    }
+struct Watched<T> {
+    value: RwLock<T>,
+    state: Mutex<WatchState>,
+}
+
+#[derive(Default)]
+struct WatchState {
+    /// Counts the changes of the value.
+    version: u64,
+    sender_count: usize,
+    waiting: Vec<Waker>,
 }
 
 impl traits::Watch for Watch {
     type Sender<T: Send + Sync> = WatchSender<T>;
     type Receiver<T: Send + Sync> = WatchReceiver<T>;
-    type Ref<'a, T: Send + 'a> = watch::Ref<'a, T>;
+    type Ref<'a, T: Send + 'a> = RwLockReadGuard<'a, T>;
 
     fn channel<T: Send + Sync>(value: T) -> (WatchSender<T>, WatchReceiver<T>) {
-        let sender = WatchSender(watch::Sender::new(value), NotifyOnDrop::default());
+        let sender = WatchSender::new(Arc::new(Watched {
+            value: RwLock::new(value),
+            state: Mutex::default(),
+        }));
         let receiver = traits::WatchSender::subscribe(&sender);
         (sender, receiver)
     }
 }
 
+impl<T> WatchSender<T> {
+    fn new(watched: Arc<Watched<T>>) -> Self {
+        watched.state.lock().sender_count += 1;
+        Self(watched)
+    }
+}
+
 impl<T> Clone for WatchSender<T> {
     fn clone(&self) -> Self {
-        Self(self.0.clone(), self.1.clone())
+        Self::new(self.0.clone())
+    }
+}
+
+impl<T> Drop for WatchSender<T> {
+    fn drop(&mut self) {
+        let mut state = self.0.state.lock();
+        state.sender_count -= 1;
+        if state.sender_count == 0 {
+            state.waiting.drain(..).for_each(Waker::wake);
+        }
     }
 }
 
 impl<T> Clone for WatchReceiver<T> {
     fn clone(&self) -> Self {
-        Self(self.0.clone(), self.1.clone())
+        Self {
+            watched: self.watched.clone(),
+            seen: self.seen,
+            waker: None,
+        }
     }
 }
 
 impl<T: Send + Sync> traits::WatchSender<Watch, T> for WatchSender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
-        self.0.send(value).map_err(|error| SendError(error.0))?;
-        self.1.0.notify_waiters();
+        let has_receiver = Arc::strong_count(&self.0) > self.0.state.lock().sender_count;
+        if !has_receiver {
+            return Err(SendError(value));
+        }
+        self.send_if_modified(|present| {
+            *present = value;
+            true
+        });
         Ok(())
     }
 
     fn send_if_modified<F: FnOnce(&mut T) -> bool>(&self, modify: F) -> bool {
-        let is_modified = self.0.send_if_modified(modify);
+        let is_modified = modify(&mut self.0.value.write());
         if is_modified {
-            self.1.0.notify_waiters();
+            let mut state = self.0.state.lock();
+            state.version += 1;
+            state.waiting.drain(..).for_each(Waker::wake);
         }
         is_modified
     }
 
     fn borrow_watched(&self) -> <Watch as traits::Watch>::Ref<'_, T> {
-        self.0.borrow()
+        self.0.value.read()
     }
 
     fn subscribe(&self) -> WatchReceiver<T> {
-        WatchReceiver(self.0.subscribe(), self.1.0.clone())
+        WatchReceiver {
+            watched: self.0.clone(),
+            seen: self.0.state.lock().version,
+            waker: None,
+        }
+    }
+}
+
+impl<T> WatchReceiver<T> {
+    /// Notes that the receiver has seen a version, and returns whether that is a new one.
+    fn see(&mut self, version: u64) -> bool {
+        let is_new = version != self.seen;
+        if is_new {
+            self.seen = version;
+            self.waker = None;
+        }
+        is_new
+    }
+
+    fn poll_changed(&mut self, waker: &Waker) -> Poll<Result<(), RecvError>> {
+        let state = self.watched.state.lock();
+        let (version, is_closed) = (state.version, state.sender_count == 0);
+        drop(state);
+        if self.see(version) {
+            return Poll::Ready(Ok(()));
+        }
+        if is_closed {
+            return Poll::Ready(Err(RecvError(())));
+        }
+        if !self.waker.as_ref().is_some_and(|own| own.will_wake(waker)) {
+            self.watched.state.lock().waiting.push(waker.clone());
+            self.waker = Some(waker.clone());
+        }
+        Poll::Pending
     }
 }
 
 impl<T: Send + Sync> traits::WatchReceiver<Watch, T> for WatchReceiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
-        loop {
-            if self.0.borrow_and_update().has_changed() {
-                return Ok(());
-            }
-            self.0.has_changed().map_err(|_| RecvError(()))?;
-            self.1.notified().await;
-        }
+        poll_fn(|context| self.poll_changed(context.waker())).await
     }
 
     fn borrow_watched(&self) -> <Watch as traits::Watch>::Ref<'_, T> {
-        self.0.borrow()
+        self.watched.value.read()
     }
 
     fn borrow_and_update(&mut self) -> <Watch as traits::Watch>::Ref<'_, T> {
-        self.0.borrow_and_update()
+        let version = self.watched.state.lock().version;
+        self.see(version);
+        self.watched.value.read()
     }
 }

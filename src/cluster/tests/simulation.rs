@@ -3,9 +3,13 @@
 //! frames are lost, late, doubled and out of order. Round trips take up to 300 ms. Replicas move
 //! meanwhile. Another cluster gets the address of a broker that is down. Bits flip in old records.
 //! Brokers of two versions work together, shards are added, and racks change.
+//! Brokers get foreign and malformed frames, and are suspended until their group members have lost
+//! their partitions.
 
 mod backups;
+mod coverage;
 mod events;
+mod forgeries;
 mod groups;
 mod growth;
 mod healing;
@@ -17,6 +21,8 @@ mod reads;
 mod snapshots;
 mod transactions;
 
+use self::coverage::{Coverage, Situation, reached};
+use self::forgeries::Forger;
 use self::growth::{Deployment, create_on_all};
 use crate::broker::{Broker, BrokerOptions};
 use crate::clock::{Clock, Timestamp};
@@ -53,12 +59,14 @@ use parking_lot::Mutex;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
 const PARTITIONS: u32 = 2;
+/// A static member of the group keeps its partitions for this long after it was disconnected.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An empty disk for a broker. Every second one has the rules of Windows.
 fn new_disk(starts: u64) -> SimDisk {
@@ -114,6 +122,48 @@ struct NetState {
     held_back: Option<u32>,
     /// Links that carry only a megabyte of records in a second, and when they are free again.
     slow: BTreeMap<(String, String), InstantOf<Types>>,
+    forger: Forger,
+}
+
+impl Net {
+    /// Delivers a frame after a delay, unless its link is cut by then.
+    fn deliver_after(&self, delay: Duration, link: (String, String), frame: Vec<u8>) {
+        let net = self.clone();
+        Types::spawn(async move {
+            Types::sleep(delay).await;
+            let end = {
+                let state = net.0.lock();
+                state
+                    .paused
+                    .get(&link.0)
+                    .max(state.paused.get(&link.1))
+                    .copied()
+            };
+            if let Some(end) = end {
+                Types::sleep_until(end).await;
+            }
+            let state = net.0.lock();
+            let inbox = state
+                .inboxes
+                .get(&link.1)
+                .filter(|_| !state.cut.contains(&link))
+                .cloned();
+            drop(state);
+            if let Some(inbox) = inbox {
+                inbox.deliver(&link.0, frame);
+            }
+        });
+    }
+
+    /// Ends the losses, the delays and the forgeries.
+    fn calm_down(&self) {
+        let mut state = self.0.lock();
+        state.bad_percent = 0;
+        state.latency = 0;
+        state.copy_delay = 0;
+        state.yes_delay = 0;
+        state.forger.percent = 0;
+    }
 }
 
 struct NetTransport(Net, String);
@@ -131,75 +181,59 @@ impl Transport for NetTransport {
     }
 
     fn send(&self, to: &str, lane: Lane, frame: Vec<u8>) {
-        let link = (self.1.clone(), to.to_owned());
-        let (header, body) = Header::split(&frame).unwrap();
-        let is_yes = header.kind == Kind::Response && body == true.to_bytes();
-        let (bad_percent, more_delay) = {
-            let mut state = self.0.0.lock();
-            if lane == Lane::Records
-                && state
-                    .held_back
-                    .is_some_and(|number| number.to_string() == self.1)
-            {
-                return;
+        let (net, link) = (&self.0, (self.1.clone(), to.to_owned()));
+
+        let mut state = net.0.lock();
+        let is_held_back = |number: u32| lane == Lane::Records && number.to_string() == self.1;
+        if state.held_back.is_some_and(is_held_back) || state.forger.takes(&frame) {
+            return;
+        }
+        let mut millis = state.latency;
+        if lane == Lane::Fetch {
+            let (header, body) = Header::split(&frame).unwrap();
+            // Readers use this lane as well.
+            if header.kind == Kind::Request || CopiedRecords::from_bytes(body).is_ok() {
+                state.copies.insert(to.to_owned(), self.1.clone());
             }
-            if lane == Lane::Fetch {
-                // Readers use this lane as well.
-                if header.kind == Kind::Request || CopiedRecords::from_bytes(body).is_ok() {
-                    state.copies.insert(to.to_owned(), self.1.clone());
-                }
-                state.longest_copy = state.longest_copy.max(frame.len());
+            state.longest_copy = state.longest_copy.max(frame.len());
+            millis += state.copy_delay;
+        }
+        if state.yes_delay > 0 && is_yes(&frame) {
+            millis += state.yes_delay;
+        }
+        if let Some(free_at) = state.slow.get_mut(&link).filter(|_| lane == Lane::Records) {
+            *free_at = Types::now().max(*free_at) + Duration::from_micros(frame.len() as u64);
+            millis += (*free_at - Types::now()).as_millis() as u64;
+        }
+        let delay = |micros_max| Duration::from_micros(1000 * millis + 1 + below(micros_max));
+        if let Some(twin) = state.forger.forge(&frame) {
+            net.deliver_after(delay(2000), link.clone(), twin);
+        }
+        match below(100) {
+            chance if chance < state.bad_percent => {}
+            chance if chance < 2 * state.bad_percent => {
+                net.deliver_after(delay(100_000), link.clone(), frame.clone());
+                net.deliver_after(delay(100_000), link, frame);
             }
-            let mut delay = state.latency
-                + u64::from(lane == Lane::Fetch) * state.copy_delay
-                + u64::from(is_yes) * state.yes_delay;
-            if let Some(free_at) = state.slow.get_mut(&link).filter(|_| lane == Lane::Records) {
-                *free_at = Types::now().max(*free_at) + Duration::from_micros(frame.len() as u64);
-                delay += (*free_at - Types::now()).as_millis() as u64;
+            chance if chance < 3 * state.bad_percent => {
+                net.deliver_after(delay(3_000_000), link, frame)
             }
-            (state.bad_percent, delay)
-        };
-        let (copies, delay) = match below(100) {
-            chance if chance < bad_percent => (0, 0),
-            chance if chance < 2 * bad_percent => (2, 100_000),
-            chance if chance < 3 * bad_percent => (1, 3_000_000),
-            _ => (1, 2000),
-        };
-        for _ in 0..copies {
-            let (net, link, frame) = (self.0.clone(), link.clone(), frame.clone());
-            Types::spawn(async move {
-                nap(delay).await;
-                if more_delay > 0 {
-                    sleep(more_delay).await;
-                }
-                let end = {
-                    let state = net.0.lock();
-                    [&link.0, &link.1]
-                        .into_iter()
-                        .filter_map(|address| state.paused.get(address))
-                        .max()
-                        .copied()
-                };
-                if let Some(end) = end.filter(|end| *end > Types::now()) {
-                    Types::sleep(end - Types::now()).await;
-                }
-                let state = net.0.lock();
-                let inbox = state
-                    .inboxes
-                    .get(&link.1)
-                    .filter(|_| !state.cut.contains(&link))
-                    .cloned();
-                drop(state);
-                if let Some(inbox) = inbox {
-                    inbox.deliver(&link.0, frame);
-                }
-            });
+            _ => net.deliver_after(delay(2000), link, frame),
         }
     }
 
     fn close(&self) {
         self.0.0.lock().inboxes.remove(&self.1);
     }
+}
+
+/// Whether a frame is a response that only says yes.
+fn is_yes(frame: &[u8]) -> bool {
+    const TRUE_IN_CBOR: [u8; 1] = [0xf5];
+    // Decoding each frame would slow the simulation down.
+    frame.ends_with(&TRUE_IN_CBOR)
+        && Header::split(frame)
+            .is_ok_and(|(header, body)| header.kind == Kind::Response && body == TRUE_IN_CBOR)
 }
 
 /// How fast time goes by.
@@ -227,13 +261,14 @@ const STORM: Pace = Pace {
     settling: 15_000,
 };
 
-/// Half an hour of a quiet life. There is less to do, so that the test takes no longer.
+/// About half an hour of a quiet life. There is less to do, so that the test takes no longer.
 const CALM: Pace = Pace {
     heartbeat: Duration::from_secs(2),
-    round_trip: Duration::from_millis(100),
+    // A broker has to count as alive for longer than from one heartbeat to the next.
+    round_trip: Duration::from_millis(200),
     client: 10_000_000,
     worker: 10_000_000,
-    peace: 130_000_000,
+    peace: 50_000_000,
     settling: 120_000,
 };
 
@@ -246,6 +281,8 @@ struct Server {
     node: Arc<Node>,
     /// What opening the broker would return.
     entered: Arc<OnceLock<Result<()>>>,
+    /// Whether the member of the group on this broker has polled records, and not yet committed.
+    is_working: Arc<AtomicBool>,
 }
 
 impl Server {
@@ -290,11 +327,12 @@ async fn start(node_options: NodeOptions, disk: SimDisk, seed: u64) -> Result<Se
     broker
         .replicate(Handle::new(cell.clone(), Duration::ZERO))
         .unwrap();
-    let node = Node::start(&broker, node_options, seed).await?;
+    let node = Runtime::in_process(number, Node::start(&broker, node_options, seed)).await?;
     cell.set(Arc::downgrade(&node)).unwrap();
     let entered = Arc::<OnceLock<_>>::default();
     let (entering, result) = (node.clone(), entered.clone());
-    Types::spawn(async move { result.set(entering.enter().await).unwrap() });
+    let enter = async move { result.set(entering.enter().await).unwrap() };
+    Runtime::spawn_in(number, enter);
     Ok(Server {
         life: seed as u32 % (1 << 20),
         disk,
@@ -302,6 +340,7 @@ async fn start(node_options: NodeOptions, disk: SimDisk, seed: u64) -> Result<Se
         broker,
         node,
         entered,
+        is_working: Arc::default(),
     })
 }
 
@@ -365,6 +404,9 @@ async fn client(
                 Ok(Err(error))
                     if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::NoSpace) =>
                 {
+                    if error.kind() == ErrorKind::NoSpace {
+                        reached(Situation::NoSpace);
+                    }
                     note(Event::Refused { value })
                 }
                 // It may be stored, or not.
@@ -383,8 +425,8 @@ async fn worker(number: u32, servers: Servers, worked: Worked, done: Arc<AtomicB
         let server = servers
             .lock()
             .get(&number)
-            .map(|server| (server.life, server.broker.clone()));
-        let Some((life, broker)) = server else {
+            .map(|it| (it.life, it.broker.clone(), it.is_working.clone()));
+        let Some((life, broker, is_working)) = server else {
             continue;
         };
         if std::mem::replace(&mut last_life, life) != life {
@@ -404,12 +446,13 @@ async fn worker(number: u32, servers: Servers, worked: Worked, done: Arc<AtomicB
             );
         }
         if consumer.is_none() {
-            consumer = broker
-                .consumer()
-                .group("workers")
-                .subscribe(["orders"])
-                .build()
-                .ok();
+            let mut options = broker.consumer().group("workers").subscribe(["orders"]);
+            if below(3) == 0 {
+                options = options
+                    .group_instance_id(format!("worker-{number}"))
+                    .session_timeout(SESSION_TIMEOUT);
+            }
+            consumer = options.build().ok();
         }
         let Some(member) = &mut consumer else {
             continue;
@@ -427,8 +470,16 @@ async fn worker(number: u32, servers: Servers, worked: Worked, done: Arc<AtomicB
                 .iter()
                 .map(|record| (record.partition(), record.offset())),
         );
+        if !records.is_empty() {
+            is_working.store(true, Ordering::Relaxed);
+            nap(pause).await;
+            is_working.store(false, Ordering::Relaxed);
+        }
         // What cannot be committed comes again, to this member or to another one.
-        let _ = Types::timeout(Duration::from_secs(40), member.commit()).await;
+        let result = Types::timeout(Duration::from_secs(40), member.commit()).await;
+        if matches!(result, Ok(Err(error)) if error.kind() == ErrorKind::Fenced) {
+            reached(Situation::FencedCommit);
+        }
         if below(50) == 0 {
             consumer = None;
         }
@@ -505,8 +556,7 @@ struct World {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Summary {
     faults: u64,
-    /// How many brokers were stopped while they copied records to another one.
-    copies_broken_off: u64,
+    coverage: Coverage,
     /// The simulated time.
     seconds: u64,
     /// A hash of everything that the brokers have in the end.
@@ -627,7 +677,7 @@ impl World {
                 .get(&number.to_string())
                 .map(|from| from.parse().unwrap());
             if let Some(from) = from {
-                self.summary.copies_broken_off += 1;
+                reached(Situation::CopyBrokenOff);
                 return self.restart(&[from], after_crash).await;
             }
             sleep(10).await;
@@ -683,11 +733,42 @@ impl World {
         .await;
     }
 
+    /// Waits a while for a member of the group that is about to commit, and returns its broker.
+    async fn find_working_member(&self) -> Option<u32> {
+        for _ in 0..200 {
+            nap(self.pace.worker / 5).await;
+            let servers = self.servers.lock();
+            let mut working = servers
+                .iter()
+                .filter(|it| it.1.is_working.load(Ordering::Relaxed));
+            if let Some((number, _)) = working.next() {
+                return Some(*number);
+            }
+        }
+        None
+    }
+
+    /// Lets the group go on without the member on a broker. Its last commit arrives afterwards, and
+    /// must not move an offset back.
+    async fn pause_beyond_session(&self, number: u32) {
+        let timing = self.options(number).timing;
+        // If this broker leads the catalog, the timeouts begin only after an election.
+        let timeout = 5 * timing.heartbeat + timing.broker_timeout() + SESSION_TIMEOUT;
+        let end = Types::now() + timeout + Duration::from_millis(below(3000));
+        self.net.0.lock().paused.insert(number.to_string(), end);
+        // Otherwise only its frames are held up, and its timers go on.
+        if below(3) > 0 {
+            Runtime::suspend(number, end);
+        }
+        Types::sleep_until(end).await;
+    }
+
     async fn disturb(&mut self) {
         self.net.0.lock().copy_delay = [0, 0, 200, 700][below(4) as usize];
         self.net.0.lock().yes_delay = [0, 0, 0, 700][below(4) as usize];
         self.net.0.lock().bad_percent = [0, 0, 5, 20][below(4) as usize];
         self.net.0.lock().latency = [0, 0, 0, below(151)][below(4) as usize];
+        self.net.0.lock().forger.percent = [0, 0, 0, 3][below(4) as usize];
         if below(4) == 0 {
             self.flip_any_bit();
         }
@@ -760,13 +841,8 @@ impl World {
                 self.restart(&stopped, SimDisk::after_kill).await;
             }
             10 if below(2) == 0 => {
-                // The group goes on without the member on this broker. Its last commit arrives
-                // afterwards, and must not move an offset back.
-                let pause = self.options(first).timing.broker_timeout()
-                    + Duration::from_millis(below(4000));
-                let end = Types::now() + pause;
-                self.net.0.lock().paused.insert(first.to_string(), end);
-                Types::sleep(pause).await;
+                let number = self.find_working_member().await.unwrap_or(first);
+                self.pause_beyond_session(number).await;
             }
             10 => {
                 for number in victims {
@@ -804,11 +880,21 @@ fn after_crash(disk: &SimDisk) -> SimDisk {
     }
 }
 
+/// A run that takes more simulated time waits for something that never happens.
+const RUN_TIME_MAX: Duration = Duration::from_secs(2 * 3600);
+
 async fn run(seed: u64) -> Summary {
-    let (count, started) = (if seed % 4 == 3 { 5 } else { 3 }, Types::now());
-    let pace = if seed % 8 < 4 { STORM } else { CALM };
+    // A run that has failed may have left counts.
+    Coverage::take();
+    let count = if matches!(seed % 8, 2 | 7) { 5 } else { 3 };
+    let pace = if seed.is_multiple_of(2) { STORM } else { CALM };
+    let started = Types::now();
     let mut world = World::deploy(count, pace, seed << 20, Deployment::any(count)).await;
     let servers = world.servers.clone();
+    Types::spawn(async {
+        Types::sleep(RUN_TIME_MAX).await;
+        panic!("the run has not ended after {RUN_TIME_MAX:?}");
+    });
     sleep(3000).await;
     let first = servers.lock()[&1].node.clone();
     if world.deployment.old.is_empty() && below(4) == 0 {
@@ -841,16 +927,11 @@ async fn run(seed: u64) -> Summary {
     let (worked, all_done) = (Worked::default(), Arc::new(AtomicBool::new(false)));
     let workers: Vec<_> = (1..=3)
         .map(|number| {
-            Types::spawn(worker(
-                number,
-                servers.clone(),
-                worked.clone(),
-                all_done.clone(),
-                pace.worker,
-            ))
+            let (servers, worked, done) = (servers.clone(), worked.clone(), all_done.clone());
+            Runtime::spawn_in(number, worker(number, servers, worked, done, pace.worker))
         })
         .collect();
-    for _ in 0..20 {
+    for _ in 0..50 {
         nap(pace.peace).await;
         if below(3) == 0 {
             world.renew_topic().await;
@@ -859,10 +940,7 @@ async fn run(seed: u64) -> Summary {
         world.move_any_replica().await;
         world.disturb().await;
     }
-    world.net.0.lock().bad_percent = 0;
-    world.net.0.lock().latency = 0;
-    world.net.0.lock().copy_delay = 0;
-    world.net.0.lock().yes_delay = 0;
+    world.net.calm_down();
     sleep(5000).await;
     done.store(true, Ordering::Relaxed);
     for client in clients {
@@ -931,6 +1009,7 @@ async fn run(seed: u64) -> Summary {
         history.len()
     );
     Summary {
+        coverage: Coverage::take(),
         seconds: (Types::now() - started).as_secs(),
         hash,
         ..world.summary
@@ -1011,30 +1090,34 @@ async fn read_all(brokers: BTreeMap<u32, Broker>, history: &mut Vec<Event>) -> u
 
 #[test]
 fn clients_see_a_log_whatever_happens_to_the_brokers() {
-    let (seconds, copies_broken_off) = (AtomicU64::new(0), AtomicU64::new(0));
+    const CI_FAULTS: u64 = 800;
+    let total = Mutex::new(Summary::default());
     repeat(
         "faults of simulated clusters",
-        size(100, 400, 100_000),
+        size(100, CI_FAULTS, 100_000),
         |seed| {
             let run = || Runtime::with_seed(seed).block_on(run(seed));
             let summary = run();
-            // Some of these have three brokers, and some have five.
-            if seed % 10 == 3 {
+            // These seeds go through all counts of brokers and all paces.
+            if seed.is_multiple_of(41) || seed == 7 {
                 assert_eq!(summary, run(), "two runs with the same seed differ");
             }
-            seconds.fetch_add(summary.seconds, Ordering::Relaxed);
-            copies_broken_off.fetch_add(summary.copies_broken_off, Ordering::Relaxed);
+            let mut total = total.lock();
+            total.faults += summary.faults;
+            total.seconds += summary.seconds;
+            total.coverage.add(&summary.coverage);
             summary.faults
         },
     );
+    let total = total.into_inner();
     println!(
         "figure: simulated hours of clusters: {:.1}",
-        seconds.into_inner() as f64 / 3600.0
+        total.seconds as f64 / 3600.0
     );
-    println!(
-        "figure: brokers that were stopped while they copied records to another one: {}",
-        copies_broken_off.into_inner()
-    );
+    total.coverage.print();
+    if total.faults >= CI_FAULTS {
+        total.coverage.assert_complete();
+    }
 }
 
 /// The id of the topic `orders`. Its partitions 0 and 1 belong to the shards 2 and 3, or to 4 and 1

@@ -76,7 +76,11 @@ impl World {
             let grow = node.controller.grow(count + 1);
             if let Ok(Ok(())) = Types::timeout(Duration::from_secs(2), grow).await {
                 assert!(self.deployment.never_upgraded.is_empty());
+                reached(Situation::ShardAdded);
             }
+        }
+        if (1..self.count as usize).contains(&self.deployment.old.len()) {
+            reached(Situation::TwoVersions);
         }
     }
 

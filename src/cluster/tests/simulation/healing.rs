@@ -7,6 +7,22 @@ use crate::Compaction;
 const RECORD_COUNT: u64 = 30;
 const OLD: u128 = 4;
 
+/// Lets a broker scan its partitions, and waits until it has repaired the damaged ones.
+async fn scan_and_repair(node: Arc<Node>) {
+    let damaged = || node.context.damage.all();
+    // Another task may be counting these.
+    let known = damaged();
+    node.repairs.scan().await;
+    let found = damaged()
+        .into_keys()
+        .filter(|key| !known.contains_key(key))
+        .count();
+    while !damaged().is_empty() {
+        sleep(50).await;
+    }
+    (0..found).for_each(|_| reached(Situation::Repair));
+}
+
 impl World {
     /// The complete segments of a partition on a broker, with their lengths.
     fn segments(&self, number: u32, topic: &str, partition: u32) -> Vec<(String, u64)> {
@@ -29,17 +45,21 @@ impl World {
             .is_ok()
         {
             self.summary.faults += 1;
+            // Otherwise the damage stays hidden until a reader or another replica meets it.
+            if below(2) == 0 {
+                let node = self.node(1);
+                Runtime::spawn_in(1, async move {
+                    node.clone().context.spawn(scan_and_repair(node))
+                });
+            }
         }
     }
 
     /// Lets a broker scan its partitions, and checks that it repairs them.
     pub(super) async fn assert_heals(&self, number: u32) {
         let node = self.node(number);
-        node.repairs.scan().await;
-        until("the damage is repaired", || {
-            node.context.damage.all().is_empty()
-        })
-        .await;
+        let repaired = Types::timeout(Duration::from_secs(30), scan_and_repair(node));
+        repaired.await.expect("the damage is repaired");
         let broker = self.broker(number);
         for topic in broker.topics().unwrap() {
             for partition in 0..PARTITIONS {

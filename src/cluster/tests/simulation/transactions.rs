@@ -270,10 +270,7 @@ fn transactions_are_whole_whatever_happens_to_the_brokers() {
                     nap(2 * STORM.peace).await;
                     world.disturb().await;
                 }
-                world.net.0.lock().bad_percent = 0;
-                world.net.0.lock().latency = 0;
-                world.net.0.lock().copy_delay = 0;
-                world.net.0.lock().yes_delay = 0;
+                world.net.calm_down();
                 let has_committed =
                     |job: &Arc<Job>| job.outcomes.lock().contains(&Some(Outcome::Committed));
                 until("each id has a commit", || jobs.iter().all(has_committed)).await;
