@@ -12,7 +12,7 @@ use crate::cluster::raft::hard_state::{
 use crate::cluster::raft::log_store::{JOURNAL, decode_entry};
 use crate::cluster::replica_log::PartitionKey;
 use crate::cluster::state::State;
-use crate::cluster::state::catalog::{TopicState, parse_settings, shard_count};
+use crate::cluster::state::catalog::shard_count;
 use crate::cluster::types::{ClusterId, LEVEL, ensure_level};
 use crate::coordinator::Transactions;
 use crate::disk::Directory;

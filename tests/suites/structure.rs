@@ -86,6 +86,8 @@ const CLUSTER_MODULES: &[&str] = &[
     "command",
     "codec",
     "transport/tcp",
+    "transport/guest",
+    "transport/frames",
     "transport/tls",
     "transport/memory",
     "transport",
