@@ -184,6 +184,20 @@ impl Reservation {
         Ok(())
     }
 
+    /// Extends the file to `len`, but writes only the last `zeros`. The caller has to fill the hole
+    /// before them by a system call, which can find the disk full.
+    pub(crate) fn extend_with_hole(&self, file: &dyn File, len: u32, zeros: &[u8]) -> Result<()> {
+        let _extending = self.extending.lock();
+        let missing = u64::from(len).saturating_sub(file.len()?);
+        let count = missing.min(zeros.len() as u64);
+        if count > 0 {
+            file.write_at(&zeros[..count as usize], u64::from(len) - count)?;
+        }
+        self.small_pages_start.fetch_max(len, Ordering::Relaxed);
+        self.len.fetch_max(len, Ordering::Release);
+        Ok(())
+    }
+
     fn extend_locked(&self, file: &dyn File, len: u32) -> Result<()> {
         if len.saturating_sub(self.len.load(Ordering::Relaxed)) <= SMALL_PAGE {
             file.reserve(len.into())?;

@@ -1,6 +1,9 @@
 //! Preallocation: the active segment is extended with zeros ahead of the appends.
 //!
 //! So an append is a copy into mapped memory, and cannot fail halfway because the disk is full.
+//!
+//! A log with an external cleanup gets batches that are stored elsewhere already, and often large
+//! ones. These get no zeros: a system call writes them, and they are removed if the disk is full.
 
 use crate::disk::{LARGE_PAGE, SMALL_PAGE, Window};
 use crate::error::unless;
@@ -22,6 +25,12 @@ const RARE_SYNC: u64 = 2 * LARGE_PAGE as u64;
 /// From this many batches between two syncs on, system calls cost more than the page faults of
 /// small mapped pages.
 const MANY_BATCHES: u32 = 20;
+/// With an external cleanup, no zeros are written for a batch of this size. They would take as long
+/// as the batch itself, and in a log that is often synced, the disk would have to write both.
+const LARGE_BATCH: u32 = 128 << 10;
+/// The largest step of a log with an external cleanup that grows slowly. The sync after a step is
+/// slow, and the other logs with the same records take their steps at the same batch.
+const EXTERNAL_STEP: u32 = 8 * SMALL_PAGE;
 pub(super) const PAGE_LEN: u32 = 4096;
 
 /// The space after the last batch of the active segment.
@@ -119,7 +128,11 @@ impl Preallocator {
         }
         // Steps grow with the log, so that a small log takes little space.
         let position = active.end();
+        let is_external = log.shared.cleanup == Cleanup::External;
+        let is_large = is_external && len >= LARGE_BATCH;
         let (grown, step_max) = match (is_fast, log.shared.limits_space()) {
+            _ if is_large => (0, PAGE_LEN),
+            (false, false) if is_external => (position, EXTERNAL_STEP),
             (false, _) => (position, SMALL_PAGE),
             // Reserved space counts against the limit.
             (true, true) => (position, LARGE_PAGE / 4),
@@ -138,13 +151,15 @@ impl Preallocator {
             reserved = aligned.max(needed).next_multiple_of(PAGE_LEN);
         }
         let growth = u64::from(reserved - self.reserved);
-        if log.shared.cleanup == Cleanup::External {
+        if is_external {
             // The batch is stored elsewhere already, so it cannot be refused.
             log.shared.space.add(growth);
         } else if !log.shared.space.try_acquire(growth) {
             return Ok(Growth::OverBudget(growth));
         }
-        if unless(
+        if is_large {
+            active.reserve_for_one(&mut self.window, reserved)?;
+        } else if unless(
             ErrorKind::NoSpace,
             active.reserve(&mut self.window, reserved),
         )?
@@ -192,4 +207,76 @@ pub(super) enum Growth {
     Reserved(u64),
     /// The bytes would exceed `disk_bytes_max`, so they were not reserved.
     OverBudget(u64),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::{Operation, SimDisk};
+    use crate::{Broker, Maintenance, Partition, Record, TopicOptions};
+
+    const LARGE: usize = LARGE_BATCH as usize + 1000;
+
+    /// Opens a log with an external cleanup.
+    fn open(disk: &SimDisk) -> Result<(Broker, Partition)> {
+        let mut options = Broker::options().maintenance(Maintenance::Manual);
+        options.shared.cleanup = Cleanup::External;
+        let broker = options.open_in(disk.root())?;
+        let topic = broker.ensure_topic("t", TopicOptions::new())?;
+        Ok((broker, topic.partition(0)?))
+    }
+
+    fn append(partition: &Partition, len: usize) -> Result<()> {
+        let value = vec![7; len];
+        partition.append([Record::new(&value)]).wait().map(drop)
+    }
+
+    fn stored_lens(partition: &Partition) -> Result<Vec<usize>> {
+        let mut lens = Vec::new();
+        for records in partition.read(0) {
+            lens.extend(records?.iter().map(|record| record.value().len()));
+        }
+        Ok(lens)
+    }
+
+    #[test]
+    fn a_large_batch_gets_no_zeros_and_may_find_the_disk_full() -> Result<()> {
+        let disk = SimDisk::new(1);
+        let (_broker, partition) = open(&disk)?;
+        append(&partition, LARGE)?;
+        let reserved = disk.count(Operation::Reserve);
+        append(&partition, LARGE)?;
+        assert_eq!(disk.count(Operation::Reserve), reserved);
+
+        disk.set_budget(disk.used_bytes() + LARGE as u64 / 2);
+        let error = append(&partition, LARGE).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::NoSpace);
+        append(&partition, 10)?;
+        let (_broker, partition) = open(&disk.after_power_cut())?;
+        assert_eq!(stored_lens(&partition)?, [LARGE, LARGE, 10]);
+        Ok(())
+    }
+
+    #[test]
+    fn large_batches_survive_a_crash_at_each_step() -> Result<()> {
+        let lens = [LARGE, 10, LARGE, LARGE, 5000];
+        for changes in 0.. {
+            let disk = SimDisk::new(changes);
+            let (_broker, partition) = open(&disk)?;
+            disk.stop_after(changes);
+            let is_stored = |len: &&usize| append(&partition, **len).is_ok();
+            let acknowledged = lens.iter().take_while(is_stored).count();
+            for disk in [disk.after_kill(), disk.after_power_cut()] {
+                let (_broker, partition) = open(&disk)?;
+                let stored = stored_lens(&partition)?;
+                assert!(lens.starts_with(&stored) && stored.len() >= acknowledged);
+                append(&partition, LARGE)?;
+                assert_eq!(stored_lens(&partition)?, [&stored[..], &[LARGE]].concat());
+            }
+            if acknowledged == lens.len() {
+                break;
+            }
+        }
+        Ok(())
+    }
 }

@@ -483,6 +483,15 @@ impl Segment {
         Ok(())
     }
 
+    /// Extends the file to `len` for a single batch, which has to reach into the last 4 KiB. Only
+    /// these are filled with zeros, so the append can fail on a full disk.
+    pub(crate) fn reserve_for_one(&self, window: &mut Window, len: u32) -> Result<()> {
+        // A write to a mapped hole would end the process if the disk is full.
+        *window = Window::default();
+        self.reservation
+            .extend_with_hole(&*self.file, len, &[0; 4096])
+    }
+
     /// Whether the next appends go to small pages, of which a sync writes only those that have
     /// changed.
     pub(crate) fn has_small_pages(&self) -> bool {
