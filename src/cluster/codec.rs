@@ -16,7 +16,7 @@
 use crate::{Error, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use std::fmt;
+use std::{fmt, io};
 
 /// A value that can be encoded and decoded.
 pub(crate) trait Wire: Serialize + DeserializeOwned {
@@ -40,7 +40,23 @@ impl<T: Serialize + DeserializeOwned> Wire for T {}
 
 /// Appends the encoding of a value to `bytes`.
 pub(crate) fn encode(value: &(impl Serialize + ?Sized), bytes: &mut Vec<u8>) {
-    ciborium::into_writer(value, bytes).expect("writing to memory cannot fail");
+    ciborium::into_writer(value, Output(bytes)).expect("writing to memory cannot fail");
+}
+
+/// Leaves room after a long string. Otherwise the next field would make the vector move it.
+struct Output<'a>(&'a mut Vec<u8>);
+
+impl io::Write for Output<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if bytes.len() > self.0.capacity() {
+            self.0.reserve(bytes.len() + 256);
+        }
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Decodes the value at the front of `bytes`, and leaves the rest there.

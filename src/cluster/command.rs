@@ -91,9 +91,15 @@ impl Proposal {
         sender: Sender,
         commands: impl ExactSizeIterator<Item = &'a Command>,
     ) -> Self {
-        let mut bytes = Vec::new();
+        let commands: Vec<_> = commands.collect();
+        let len = |command: &&Command| match command {
+            Command::Append { batch, .. } => 128 + batch.len(),
+            _ => 0,
+        };
+        // A vector that grows would copy the batches again.
+        let mut bytes = Vec::with_capacity(128 + commands.iter().map(len).sum::<usize>());
         encode(&sender, &mut bytes);
-        encode(&commands.collect::<Vec<_>>(), &mut bytes);
+        encode(&commands, &mut bytes);
         Self(Arc::new(bytes.into()))
     }
 

@@ -49,12 +49,18 @@ pub(super) enum Kind {
 }
 
 impl Header {
-    /// Encodes a frame: the version, this header, and the body.
-    pub(super) fn to_frame(self, body: &[u8]) -> Vec<u8> {
-        let mut frame = Vec::with_capacity(64 + body.len());
+    /// Encodes the version and this header. That is a frame without a body.
+    pub(super) fn to_empty_frame(self) -> Vec<u8> {
+        let mut frame = Vec::with_capacity(256);
         frame.push(VERSION);
         encode(&(self.kind, self.number, self.cluster), &mut frame);
-        frame.extend_from_slice(body);
+        frame
+    }
+
+    /// Encodes a frame: the version, this header, and the body.
+    pub(super) fn to_frame(self, body: &impl Serialize) -> Vec<u8> {
+        let mut frame = self.to_empty_frame();
+        encode(body, &mut frame);
         frame
     }
 
@@ -113,7 +119,8 @@ pub(crate) struct Incoming {
     header: Header,
     /// The length of the encoded request, in bytes.
     pub(crate) len: usize,
-    body: Vec<u8>,
+    /// The frame, which ends with the request.
+    frame: Vec<u8>,
 }
 
 /// Removes a pending call when its caller stops waiting.
@@ -152,7 +159,7 @@ impl Rpc {
         let weak = Arc::downgrade(&rpc);
         rpc.transport.start(Inbox::new(move |from, frame| {
             if let Some(rpc) = weak.upgrade()
-                && let Err(error) = rpc.deliver(from, &frame)
+                && let Err(error) = rpc.deliver(from, frame)
             {
                 rpc.strangers.report(from, &error);
             }
@@ -170,9 +177,8 @@ impl Rpc {
         self.cluster.get_or_init(|| cluster);
     }
 
-    fn deliver(&self, from: &str, frame: &[u8]) -> Result<()> {
-        let (header, body) = Header::split(frame)?;
-        let body = body.to_vec();
+    fn deliver(&self, from: &str, frame: Vec<u8>) -> Result<()> {
+        let (header, body) = Header::split(&frame)?;
         if header.kind == Kind::Request {
             let mut requests = self.requests.lock();
             if requests.len() < REQUESTS_MAX {
@@ -180,7 +186,7 @@ impl Rpc {
                     from: from.to_owned(),
                     header,
                     len: body.len(),
-                    body,
+                    frame,
                 });
             }
             drop(requests);
@@ -196,15 +202,11 @@ impl Rpc {
                 Unavailable,
                 "{} has refused the request", pending.to
             )),
-            _ => Ok(body),
+            _ => Ok(body.to_vec()),
         });
         // An error means that the caller has stopped waiting.
         let _ = pending.response.send(result);
         Ok(())
-    }
-
-    fn send(&self, to: &str, lane: Lane, header: Header, body: &[u8]) {
-        self.transport.send(to, lane, header.to_frame(body));
     }
 
     /// Sends a request, and waits for the response. The transfer time of earlier requests in the
@@ -228,7 +230,8 @@ impl Rpc {
                 _ => self.cluster(),
             },
         };
-        let ((response, receiver), body) = (Types::oneshot(), request.to_bytes());
+        let (response, receiver) = Types::oneshot();
+        let frame = header.to_frame(request);
         // Allow for the requests ahead of this one. Otherwise retries could fill a slow link for
         // ever.
         let ahead = self
@@ -244,15 +247,14 @@ impl Rpc {
             PendingCall {
                 to: to.to_owned(),
                 lane,
-                len: body.len(),
+                len: frame.len(),
                 cluster: header.cluster,
                 response,
             },
         );
         let _open = Open(self, header.number);
         self.peers.note_request(to, || self.trouble(to));
-        self.send(to, lane, header, &body);
-        drop(body);
+        self.transport.send(to, lane, frame);
         match Types::timeout(timeout, receiver).await {
             Ok(Ok(Ok(response))) => {
                 self.peers.note_response(to);
@@ -284,17 +286,19 @@ impl Rpc {
     /// Sends a response. With `None`, nothing is sent, so the caller times out and retries.
     pub(crate) fn respond(&self, request: &Incoming, lane: Lane, response: Option<impl Wire>) {
         if let Some(response) = response {
-            self.send_response(request, lane, Kind::Response, &response.to_bytes());
+            let header = self.header_for(request, Kind::Response);
+            self.transport
+                .send(&request.from, lane, header.to_frame(&response));
         }
     }
 
-    fn send_response(&self, request: &Incoming, lane: Lane, kind: Kind, body: &[u8]) {
-        let header = Header {
+    /// The header of the response to a request.
+    fn header_for(&self, request: &Incoming, kind: Kind) -> Header {
+        Header {
             kind,
             number: request.header.number,
             cluster: self.cluster(),
-        };
-        self.send(&request.from, lane, header, body);
+        }
     }
 
     /// Waits for the next request that this broker may handle, and refuses all others.
@@ -304,15 +308,16 @@ impl Rpc {
                 .arrived
                 .wait_for(|| self.requests.lock().pop_front())
                 .await;
-            let body = std::mem::take(&mut incoming.body);
-            match self.admit(&incoming, &body) {
+            let frame = std::mem::take(&mut incoming.frame);
+            match self.admit(&incoming, &frame[frame.len() - incoming.len..]) {
                 Ok(request) => return (incoming, request),
                 Err(error) => {
                     // While this broker is new, the others still send to the one that it replaces.
                     if self.cluster().is_some() {
                         self.strangers.report(&incoming.from, &error);
                     }
-                    self.send_response(&incoming, Lane::Control, Kind::Refusal, &[]);
+                    let refusal = self.header_for(&incoming, Kind::Refusal).to_empty_frame();
+                    self.transport.send(&incoming.from, Lane::Control, refusal);
                 }
             }
         }

@@ -23,7 +23,7 @@ use crate::cluster::types::{
     BrokerInfo, ClusterId, LogId, StoredMembers, Types, Vote, level_of, on_disk,
 };
 use crate::group::OFFSETS_TOPIC;
-use crate::log::{Shared, SharedOptions};
+use crate::log::{Cleanup, Shared, SharedOptions};
 use crate::partition::Partition;
 use crate::receipt::Durability;
 use crate::replication::{CATALOG, Command, diverged};
@@ -164,6 +164,7 @@ impl Shard {
             let random = broker.fork_random().u64(..);
             let options = SharedOptions {
                 seed: Some(random),
+                cleanup: Cleanup::External,
                 ..SharedOptions::default()
             };
             let shared = Shared::new(
@@ -583,6 +584,7 @@ impl Shard {
     pub(crate) async fn maintain_journal(&self) -> Result<()> {
         self.incoming_snapshot.clear_if_abandoned();
         let metrics = self.metrics();
+        self.journal.release_memory(metrics.last_applied);
         let sizes = self.context.journal_sizes(self.machine.checkpoint_len());
         let (bytes, last) = (
             self.journal.appended_bytes(),

@@ -3,10 +3,10 @@
 //!
 //! The journal is stored in a partition of its own. Each entry is a batch with one record, so the
 //! journal can be truncated between any two entries. The latest entries are also kept in memory,
-//! because the followers need them a moment later.
+//! because they are sent to the followers and applied a moment later.
 
 use crate::cluster::codec::{Mirror, Wire};
-use crate::cluster::raft::hard_state::HardStateFile;
+use crate::cluster::raft::hard_state::{HardState, HardStateFile};
 use crate::cluster::types::{Entry, LogId, Types, Vote, entry_len, on_disk};
 use crate::log::retention;
 use crate::partition::Partition;
@@ -27,8 +27,8 @@ use std::sync::{Arc, OnceLock};
 
 /// The name of the directory of a journal.
 pub(crate) const JOURNAL: &str = "journal";
-/// The most bytes of recent entries that are kept in memory.
-const RECENT_BYTES_MAX: usize = 16 << 20;
+/// The most bytes of recent entries that are kept in memory. Two full proposals fit.
+const RECENT_BYTES_MAX: usize = 8 << 20;
 /// The most bytes that are read at a time for a follower or a replay.
 const READ_BYTES_MAX: usize = 4 << 20;
 
@@ -70,6 +70,18 @@ struct Recent {
     appended_bytes: u64,
     /// The last entry of the journal, also if it was purged.
     last: Option<LogId>,
+}
+
+impl Recent {
+    /// Drops the oldest entry as long as `is_unwanted` holds for it and the bytes of all.
+    fn drop_oldest(&mut self, is_unwanted: impl Fn(&Entry, usize) -> bool) {
+        while let Some(oldest) = self.entries.front()
+            && is_unwanted(oldest, self.bytes)
+        {
+            self.bytes -= entry_len(oldest);
+            self.entries.pop_front();
+        }
+    }
 }
 
 impl Journal {
@@ -125,6 +137,20 @@ impl Journal {
         self.recent.lock().last
     }
 
+    /// Whether the stored vote is for this replica, so that it leads or wants to.
+    pub(crate) fn is_leader(&self) -> bool {
+        let HardState { node, vote, .. } = self.hard_state.get();
+        vote.is_some_and(|vote| vote.leader_id.node_id == node)
+    }
+
+    /// Keeps the entries up to `last` only in the files.
+    pub(crate) fn release_memory(&self, last: Option<LogId>) {
+        // The lock is held during a truncation, for which the runtime should not wait.
+        if let Some(mut recent) = self.recent.try_lock() {
+            recent.drop_oldest(|oldest, _| Some(oldest.log_id) <= last);
+        }
+    }
+
     pub(crate) fn sync(&self) -> Result<()> {
         sync(&self.log)
     }
@@ -167,10 +193,7 @@ impl Journal {
         recent.bytes += entry_len(&entry);
         recent.appended_bytes += bytes.len() as u64;
         recent.entries.push_back(entry);
-        while recent.bytes > RECENT_BYTES_MAX && recent.entries.len() > 1 {
-            let oldest = recent.entries.pop_front();
-            recent.bytes -= oldest.as_ref().map_or(0, entry_len);
-        }
+        recent.drop_oldest(|oldest, bytes| bytes > RECENT_BYTES_MAX && oldest.log_id.index < index);
         Ok(())
     }
 
@@ -249,10 +272,7 @@ impl Journal {
     fn purge_up_to(&self, last: LogId) -> Result<()> {
         {
             let mut recent = self.recent.lock();
-            recent
-                .entries
-                .retain(|entry| entry.log_id.index > last.index);
-            recent.bytes = recent.entries.iter().map(entry_len).sum();
+            recent.drop_oldest(|oldest, _| oldest.log_id.index <= last.index);
             recent.last = recent.last.max(Some(last));
         }
         let next = last.index + 1;

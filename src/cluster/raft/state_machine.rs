@@ -414,8 +414,7 @@ impl StateMachine {
                 batch,
                 ..
             } => {
-                let mut framed = vec![0; FRAME_LEN + batch.len()];
-                framed[FRAME_LEN..].copy_from_slice(batch);
+                let mut framed = [&[0; FRAME_LEN], &batch[..]].concat();
                 place(&mut framed, offset, state.epoch);
                 self.metadata
                     .with_partition(broker, (*topic_id, *partition), |log| {
@@ -827,7 +826,12 @@ impl RaftStateMachine<Types> for StateMachine {
                 .unzip();
             let machine = self.clone();
             self.wait_for_catalog(&entries).await?;
+            let last = entries.last().map(|entry| entry.log_id);
             on_disk(move || machine.apply(&entries)).await?;
+            // A leader may still have to send the entries to its slower followers.
+            if !self.journal.is_leader() {
+                self.journal.release_memory(last);
+            }
             responders
                 .into_iter()
                 .flatten()

@@ -307,7 +307,7 @@ fn the_bytes_of_a_frame_stay_the_same() {
         cluster: Some(ClusterId(2)),
     };
     let frame = b"\x09\x83\x67Request\x01\x02\xa1\x66Leader\x03";
-    assert_eq!(header.to_frame(&Request::Leader(3).to_bytes()), frame);
+    assert_eq!(header.to_frame(&Request::Leader(3)), frame);
     assert_eq!(Header::split(frame).unwrap(), (header, &frame[12..]));
     assert!((0..12).all(|len| Header::split(&frame[..len]).is_err()));
     let older = Header::split(&[&[5], &frame[1..]].concat()).unwrap_err();

@@ -12,6 +12,9 @@ use tokio::sync::oneshot;
 /// a handshake if that is longer.
 #[cfg(target_os = "linux")]
 const UNANSWERED_MAX: Duration = Duration::from_secs(5);
+/// The most memory that is reserved for a frame on the word of its sender. The buffer of a longer
+/// frame grows as its bytes arrive.
+const RESERVED_LEN_MAX: u32 = 5 << 20;
 
 /// Connects to the broker at `address`. `timeout` is the time that the caller allows for the
 /// handshake.
@@ -76,8 +79,7 @@ pub(super) async fn read_frame(stream: &mut impl Stream, len_max: u32) -> io::Re
     if len > len_max {
         return Err(io::ErrorKind::InvalidData.into());
     }
-    // The buffer grows as bytes arrive, so a wrong length allocates nothing.
-    let mut bytes = Vec::new();
+    let mut bytes = Vec::with_capacity(len.min(RESERVED_LEN_MAX) as usize);
     stream.take(len.into()).read_to_end(&mut bytes).await?;
     if bytes.len() == len as usize {
         Ok(bytes)

@@ -37,23 +37,23 @@ impl Forger {
             self.requests.insert(header.number);
         }
         let garbage = || Vec::from_iter((0..1 + below(100)).map(|_| below(256) as u8));
-        let mut twin = header.to_frame(body);
+        let mut twin = [&header.to_empty_frame(), body].concat();
         match (below(7), header.kind) {
             (0, _) => twin.truncate(below(twin.len() as u64) as usize),
             (1, _) => twin = garbage(),
             // The first byte is the version of the protocol.
             (2, _) => twin[0] ^= 1 + below(255) as u8,
-            (3, Kind::Request) => twin = header.to_frame(&[body, &garbage()].concat()),
+            (3, Kind::Request) => twin.extend(garbage()),
             (4, Kind::Request) => {
                 let request = match below(2) {
                     0 => LaterRequest::Defragment(1),
                     _ => LaterRequest::Leader("orders".to_owned()),
                 };
-                twin = header.to_frame(&request.to_bytes());
+                twin = header.to_frame(&request);
             }
             _ => {
                 header.cluster = Some(ClusterId(below(u64::MAX).into()));
-                twin = header.to_frame(body);
+                twin = [&header.to_empty_frame(), body].concat();
             }
         }
         Some(twin)

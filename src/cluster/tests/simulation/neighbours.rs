@@ -153,7 +153,7 @@ fn a_response_from_another_cluster_is_not_believed() {
                 cluster: Some(ClusterId(7)),
                 ..Header::split(&frame).unwrap().0
             };
-            replies.send(from, Lane::Control, header.to_frame(&true.to_bytes()));
+            replies.send(from, Lane::Control, header.to_frame(&true));
         };
         transport.start(Inbox::new(respond)).unwrap();
         let (rpc, timeout) = (world.node(1).context.rpc.clone(), Duration::from_secs(1));
