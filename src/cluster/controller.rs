@@ -495,8 +495,7 @@ impl Controller {
             }
             let own = &self.context.options.member;
             if shard
-                .metrics()
-                .membership_config
+                .members()
                 .membership()
                 .get_node(&shard.id)
                 .is_some_and(|known| known != own)

@@ -228,17 +228,16 @@ impl Router {
             let (_, mut epoch) = self.leadership(number);
             let (leader, ticks) = match self.shards.get(number) {
                 Some(shard) if shard.is_member() && shard.ensure_running().is_ok() => {
-                    let metrics = shard.metrics();
-                    let last = metrics.last_applied.map(|entry| entry.leader_id);
+                    let (applied, leader) =
+                        shard.with_metrics(|it| (it.last_applied, it.current_leader));
+                    let last = applied.map(|entry| entry.leader_id);
                     if std::mem::replace(&mut author, last) != last {
                         epoch = epoch.max(shard.machine.with_state(|state| state.epoch).await);
                     }
-                    let members = metrics.membership_config.membership();
-                    let leader = metrics
-                        .current_leader
-                        .filter(|node| *node != shard.id || shard.has_majority());
+                    let members = shard.members();
+                    let leader = leader.filter(|node| *node != shard.id || shard.has_majority());
                     (
-                        leader.and_then(|node| Some(members.get_node(&node)?.number)),
+                        leader.and_then(|node| Some(members.membership().get_node(&node)?.number)),
                         1,
                     )
                 }

@@ -323,17 +323,13 @@ impl Shard {
 
     /// Whether this replica leads, and most voters have responded to it recently.
     pub(crate) fn has_majority(&self) -> bool {
-        if !self.raft.is_leader() {
-            return false;
-        }
-        let metrics = self.metrics();
-        let is_heard = |node: &&u64| **node == self.id || self.is_alive(&metrics, **node);
-        let mut configs = metrics
-            .membership_config
-            .membership()
-            .get_joint_config()
-            .iter();
-        configs.all(|voters| 2 * voters.iter().filter(is_heard).count() > voters.len())
+        self.with_metrics(|metrics| {
+            let is_heard = |node: &&u64| **node == self.id || self.is_alive(metrics, **node);
+            let is_majority =
+                |voters: &BTreeSet<u64>| 2 * voters.iter().filter(is_heard).count() > voters.len();
+            let configs = metrics.membership_config.membership().get_joint_config();
+            metrics.state.is_leader() && configs.iter().all(is_majority)
+        })
     }
 
     /// Whether this replica leads, has applied an entry, and knows that each voter has stored one.
@@ -392,7 +388,7 @@ impl Shard {
     }
 
     /// Reads the metrics without cloning them. openraft blocks meanwhile, so `read` has to be brief.
-    fn with_metrics<T>(&self, read: impl FnOnce(&RaftMetrics<Types>) -> T) -> T {
+    pub(crate) fn with_metrics<T>(&self, read: impl FnOnce(&RaftMetrics<Types>) -> T) -> T {
         read(&self.raft.metrics().borrow_watched())
     }
 
@@ -583,8 +579,9 @@ impl Shard {
     /// Writes checkpoints, and purges the entries that are no longer needed.
     pub(crate) async fn maintain_journal(&self) -> Result<()> {
         self.incoming_snapshot.clear_if_abandoned();
-        let metrics = self.metrics();
-        self.journal.release_memory(metrics.last_applied);
+        let (applied, snapshot, purged) =
+            self.with_metrics(|it| (it.last_applied, it.snapshot, it.purged));
+        self.journal.release_memory(applied);
         let sizes = self.context.journal_sizes(self.machine.checkpoint_len());
         let (bytes, last) = (
             self.journal.appended_bytes(),
@@ -593,24 +590,20 @@ impl Shard {
         // Write a checkpoint after each start, so that the next start does not replay the same
         // entries.
         let is_first = last.is_none() && self.is_ready.load(Ordering::Acquire);
-        if metrics.snapshot.is_none()
-            || is_first
-            || bytes - last.unwrap_or(0) >= sizes.checkpoint_bytes
-        {
+        if snapshot.is_none() || is_first || bytes - last.unwrap_or(0) >= sizes.checkpoint_bytes {
             self.checkpoint.lock().appended_bytes = Some(bytes);
             self.raft.trigger().snapshot().await.map_err(fatal)?;
         }
         // Also after a new checkpoint was begun: under load, one may be due in each round.
         let purged_for = self.checkpoint.lock().purged_for;
-        let Some(snapshot) = metrics
-            .snapshot
-            .filter(|snapshot| Some((snapshot.index, sizes.kept_bytes)) != purged_for)
+        let Some(snapshot) =
+            snapshot.filter(|snapshot| Some((snapshot.index, sizes.kept_bytes)) != purged_for)
         else {
             return Ok(());
         };
         // The first purge goes up to the checkpoint, so that new replicas always start from a
         // snapshot. The partitions may have records that are older than the journal.
-        let end = if metrics.purged.is_none() {
+        let end = if purged.is_none() {
             snapshot.index
         } else {
             let journal = self.journal.clone();
@@ -618,7 +611,7 @@ impl Shard {
             self.checkpoint.lock().purged_for = Some((snapshot.index, sizes.kept_bytes));
             snapshot.index.min(first_kept.saturating_sub(1))
         };
-        if metrics.purged.is_none_or(|purged| purged.index < end) {
+        if purged.is_none_or(|purged| purged.index < end) {
             self.raft.trigger().purge_log(end).await.map_err(fatal)?;
         }
         Ok(())

@@ -197,7 +197,7 @@ impl Statuses {
     }
 
     fn replica_status(&self, shard: &Shard) -> ReplicaStatus {
-        let (metrics, failure) = (shard.metrics(), self.shards.failure(shard.number));
+        let failure = self.shards.failure(shard.number);
         let damaged = self.context.damage.all().into_keys();
         let damaged = damaged
             .filter(|key| self.context.metadata.shard_of(*key) == Some(shard.number))
@@ -208,9 +208,9 @@ impl Statuses {
         let leads = failure.is_none() && shard.has_majority();
         ReplicaStatus {
             id: shard.id,
-            term: metrics.current_term,
+            term: shard.with_metrics(|metrics| metrics.current_term),
             is_ready: shard.is_ready.load(Ordering::Acquire),
-            has_vote: (metrics.membership_config.voter_ids()).any(|node| node == shard.id),
+            has_vote: shard.members().voter_ids().any(|node| node == shard.id),
             failure: failure.map(|error| error.to_string()),
             damaged: damaged.collect(),
             leader: leads.then(|| shard.leader_status(self.shards.wanted(shard.number))),
@@ -266,8 +266,8 @@ impl Statuses {
 
     fn build_description(&self, own: BrokerStatus) -> ClusterDescription {
         let (context, now) = (&self.context, Types::now());
-        let catalog = self.shards.catalog().metrics();
-        let members = catalog.membership_config.membership();
+        let catalog = self.shards.catalog().members();
+        let members = catalog.membership();
         let mut heard = {
             let mut all = self.heard.lock();
             // A new broker is heard before this one finds it in the catalog.

@@ -247,11 +247,17 @@ impl StateMachine {
         error!(Closed, "the replica of shard {shard} was closed or deleted")
     }
 
-    /// Calls `act` with the state, on a blocking thread, because its lock is held during disk work.
+    /// Calls `act`, which has to be brief, with the state. Its lock is held during disk work, so
+    /// only a blocking thread waits for it.
     pub(crate) async fn with_state<T: Send + 'static>(
         &self,
         act: impl FnOnce(&State) -> T + Send + 'static,
     ) -> T {
+        // The simulation has one thread, so it would always find the lock free, and never wait.
+        #[cfg(not(test))]
+        if let Some(inner) = self.inner.try_lock() {
+            return act(&inner.state);
+        }
         let inner = self.inner.clone();
         on_disk(move || act(&inner.lock().state)).await
     }
