@@ -33,10 +33,28 @@ impl World {
 
     /// For the random simulation. Only broker 1 gets damage, so that a good replica is always left.
     pub(super) fn flip_any_bit(&mut self) {
-        let segments = self.segments(1, "orders", below(PARTITIONS.into()) as u32);
-        let Some((path, len)) = segments.get(below(4) as usize) else {
+        let partition = below(PARTITIONS.into()) as u32;
+        let (segments, index) = (self.segments(1, "orders", partition), below(4) as usize);
+        let Some((path, len)) = segments.get(index) else {
             return;
         };
+        // The disk of another broker may be lost next, so two others need to have these records.
+        let log_end = |number| {
+            let log = self.broker(number).topic("orders").ok()?.log(partition);
+            Some(log.ok()?.bounds.end())
+        };
+        let base_offset = |(path, _): &(String, u64)| {
+            let name = path.rsplit('/').next()?;
+            name.strip_suffix(".log")?.parse().ok()
+        };
+        let end = segments.get(index + 1).and_then(base_offset);
+        let Some(end) = end.or_else(|| log_end(1)) else {
+            return;
+        };
+        let copies = (2..=self.count).filter(|number| log_end(*number) >= Some(end));
+        if copies.count() < 2 {
+            return;
+        }
         // A broker reads the header and the index of some segments when it starts.
         let position = len / 4 + below(len / 4 + 1);
         if self
