@@ -21,9 +21,9 @@ use crate::cluster::types::{BrokerInfo, GROWTH_LEVEL, Types, on_disk};
 use crate::coordinator::{self, SessionTimers, TransactionTimers};
 use crate::replication::{CATALOG, Command, Detached, SHARD_COUNT_MAX};
 use crate::{Error, ErrorKind, Result};
-use openraft::ChangeMembers;
 use openraft::alias::InstantOf;
 use openraft::type_config::TypeConfigExt;
+use openraft::{ChangeMembers, RaftMetrics};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -283,6 +283,16 @@ impl Controller {
     /// A broker leaves the catalog last, because it cannot be opened afterwards. If a shard still
     /// needed its vote then, nothing could bring the majority back.
     pub(crate) async fn try_remove(&self, number: u32) -> Result<bool> {
+        let metrics = self.shards.catalog().metrics();
+        let Some((node, _)) = known_nodes(&metrics).find(|(_, it)| it.number == number) else {
+            bail!(NotFound, "the cluster has no broker {number}");
+        };
+        self.try_remove_node(number, *node).await
+    }
+
+    /// Like [`Controller::try_remove`], for one particular node of the broker. A request that
+    /// arrives late must not remove the next broker with this number.
+    pub(crate) async fn try_remove_node(&self, number: u32, node: u64) -> Result<bool> {
         let again = || error!(Unavailable, "the cluster has no leader at this moment");
         let catalog = self.shards.catalog();
         let metrics = catalog.metrics();
@@ -290,28 +300,20 @@ impl Controller {
         let members = metrics.membership_config.membership();
         if leader != self.context.id {
             let address = &catalog.leader_address().ok_or_else(again)?;
+            let request = match self.context.metadata.placement().level {
+                GROWTH_LEVEL.. => Request::RemoveNode(number, node),
+                _ => Request::Remove(number),
+            };
             let Mirrored(response) = self
                 .context
                 .rpc
-                .call(
-                    address,
-                    Lane::Control,
-                    &Request::Remove(number),
-                    PROPOSAL_TIMEOUT / 3,
-                )
+                .call(address, Lane::Control, &request, PROPOSAL_TIMEOUT / 3)
                 .await?;
             return response;
         }
-        // A broker whose removal is not committed yet still has to be found.
-        let mut nodes = members
-            .nodes()
-            .chain(metrics.committed_membership_config.nodes());
-        let Some(node) = nodes
-            .find(|(_, member)| member.number == number)
-            .map(|(node, _)| *node)
-        else {
+        if !known_nodes(&metrics).any(|(id, it)| (*id, it.number) == (node, number)) {
             bail!(NotFound, "the cluster has no broker {number}");
-        };
+        }
         let voters: BTreeSet<_> = members.voter_ids().collect();
         if voters.contains(&node) && voters.len() == 1 {
             bail!(
@@ -729,6 +731,12 @@ impl Controller {
         })?;
         result
     }
+}
+
+/// The members of the catalog, with those whose removal is not committed yet.
+fn known_nodes(catalog: &RaftMetrics<Types>) -> impl Iterator<Item = (&u64, &BrokerInfo)> {
+    let committed = catalog.committed_membership_config.nodes();
+    catalog.membership_config.nodes().chain(committed)
 }
 
 /// Repeats [`Controller::try_remove`] for as long as replicas are being moved, and for some time

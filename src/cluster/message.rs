@@ -44,6 +44,8 @@ pub(crate) enum Request {
     /// Goes on to remove the broker with this number from the cluster. The response is a
     /// `Result<bool>`, with `false` while its replicas are being moved.
     Remove(u32),
+    /// Like `Remove`, if the broker is still the node with this id. It needs level 3.
+    RemoveNode(u32, u64),
     /// Adds shards until the cluster has this many. The response is a `Result<()>`.
     Grow(u32),
     /// The response is a [`ClusterDescription`](crate::cluster::description::ClusterDescription).

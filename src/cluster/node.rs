@@ -469,6 +469,10 @@ impl Node {
                 let response = self.controller.handle_join(&shard, node, member).await;
                 rpc.respond(&incoming, Lane::Control, response);
             }
+            Request::RemoveNode(number, node) => {
+                let response = self.controller.try_remove_node(number, node).await;
+                rpc.respond(&incoming, Lane::Control, Some(Mirrored(response)));
+            }
             Request::Remove(number) => {
                 let response = self.controller.try_remove(number).await;
                 rpc.respond(&incoming, Lane::Control, Some(Mirrored(response)));

@@ -241,3 +241,18 @@ fn a_new_leader_does_not_take_a_running_broker_for_dead() {
         assert!(!world.node(2).controller.try_remove(3).await.unwrap());
     });
 }
+
+#[test]
+fn a_late_request_to_remove_a_broker_spares_its_successor() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        world.add_broker().await;
+        let (leader, old) = (world.node(1), world.node(4).context.id);
+        world.node(2).controller.remove(4).await.unwrap();
+        world.restart(&[4], |_| SimDisk::new(9)).await;
+        world.entered(4).await.unwrap();
+        let late = leader.controller.try_remove_node(4, old).await;
+        assert_eq!(late.unwrap_err().kind(), ErrorKind::NotFound);
+        assert!(leader.shards.brokers().contains(&4));
+    });
+}
