@@ -58,12 +58,15 @@ impl World {
     /// rack, or add a shard.
     pub(super) async fn evolve(&mut self) {
         let number = 1 + below(self.count.into()) as u32;
+        // An old broker that has not joined yet cannot keep the level from rising.
+        let has_risen =
+            (1..=self.count).any(|it| self.node(it).context.metadata.placement().level == LEVEL);
         let deployment = &mut self.deployment;
         let is_held_back = deployment.never_upgraded.iter().any(|it| *it != number);
         if let Some(&old) = deployment.old.iter().nth(below(4) as usize % 3) {
             deployment.upgrade(old);
             self.restart(&[old], after_crash).await;
-        } else if is_held_back && below(4) == 0 {
+        } else if is_held_back && below(4) == 0 && !has_risen {
             deployment.old.insert(number);
             self.restart(&[number], after_crash).await;
         } else if let Some(rack) = deployment.racks.get_mut(&number) {
@@ -75,7 +78,8 @@ impl World {
         if count < 5 && below(12) == 0 {
             let grow = node.controller.grow(count + 1);
             if let Ok(Ok(())) = Types::timeout(Duration::from_secs(2), grow).await {
-                assert!(self.deployment.never_upgraded.is_empty());
+                let members = node.shards.brokers();
+                assert!(self.deployment.never_upgraded.is_disjoint(&members));
                 reached(Situation::ShardAdded);
             }
         }
