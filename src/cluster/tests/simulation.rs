@@ -614,7 +614,17 @@ impl World {
 
     async fn start(&mut self, number: u32, disk: SimDisk) {
         self.starts += 1;
-        let server = start(self.options(number), disk, self.starts).await;
+        let mut server = start(self.options(number), disk.clone(), self.starts).await;
+        // If the responses of all peers are forged, the broker rightly refuses its directory.
+        let is_refused = |error: &Error| {
+            error
+                .to_string()
+                .contains("not from the cluster of its peers")
+        };
+        if self.net.0.lock().forger.percent > 0 && server.as_ref().is_err_and(is_refused) {
+            self.starts += 1;
+            server = start(self.options(number), disk.after_kill(), self.starts).await;
+        }
         let server = server.unwrap_or_else(|error| panic!("broker {number}: {error}"));
         self.servers.lock().insert(number, server);
     }
