@@ -145,6 +145,7 @@ impl Reads {
     async fn send(&self, read: &Read) -> Result<ReadResponse> {
         let (shard, request) = (read.shard, read.request);
         let (start, mut failure_count, mut has_marked) = (Types::now(), 0, false);
+        let mut timeout_count = 0;
         let result = loop {
             // After a restart, a topic is in the directory before the catalog has it again.
             if failure_count > 0 && self.context.metadata.is_deleted(request.topic_id) {
@@ -162,10 +163,13 @@ impl Reads {
                 let message = format!("no leader of shard {shard} has responded for {waited:?}");
                 break Err(Error::new(ErrorKind::Unavailable, message));
             }
-            if let Some(result) = self.send_once(shard, request, failure_count).await {
+            let sent = self.send_once(shard, request, failure_count > 0, timeout_count);
+            if let Some(result) = sent.await {
                 break result;
             }
             failure_count += 1;
+            // A quick refusal, as in an election, says nothing about the size of the next batch.
+            timeout_count += u32::from(Types::now() - start - waited > self.wait_max());
             self.context.pause_before_retry().await;
         };
         if has_marked {
@@ -179,7 +183,8 @@ impl Reads {
         &self,
         shard: u32,
         request: ReadRequest,
-        failure_count: u32,
+        is_repeated: bool,
+        timeout_count: u32,
     ) -> Option<Result<ReadResponse>> {
         let local = self.shards.get(shard);
         if local.is_some_and(|shard| shard.raft.is_leader()) {
@@ -193,7 +198,7 @@ impl Reads {
                     + self
                         .context
                         .timing()
-                        .timeout_for(FETCH_BYTES_MAX << failure_count.min(6))
+                        .timeout_for(FETCH_BYTES_MAX << timeout_count.min(6))
             }
         };
         let leader = self.router.leader_of(shard).await?;
@@ -202,7 +207,7 @@ impl Reads {
             .context
             .rpc
             .call(&leader, Lane::Control, &request, timeout);
-        let response = if failure_count == 0 {
+        let response = if !is_repeated {
             response.await.ok()
         } else {
             // Do not wait for a dead leader as long as for a large batch.
