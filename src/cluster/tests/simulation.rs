@@ -773,6 +773,14 @@ impl World {
         Types::sleep_until(end).await;
     }
 
+    /// Whether all brokers have placed each shard on three brokers.
+    fn has_all_replicas(&self) -> bool {
+        (1..=self.count).all(|number| {
+            let placement = self.node(number).context.metadata.placement();
+            placement.brokers.values().all(|brokers| brokers.len() == 3)
+        })
+    }
+
     async fn disturb(&mut self) {
         self.net.0.lock().copy_delay = [0, 0, 200, 700][below(4) as usize];
         self.net.0.lock().yes_delay = [0, 0, 0, 700][below(4) as usize];
@@ -861,6 +869,8 @@ impl World {
                 }
                 nap(5_000_000).await;
             }
+            // Just after a removal, a shard may have only two replicas, and needs both.
+            _ if !self.has_all_replicas() => self.restart(&victims, after_crash).await,
             way => {
                 // Without this broker, the level of the cluster may rise.
                 self.deployment.upgrade(first);
