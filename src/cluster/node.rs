@@ -172,38 +172,28 @@ impl Node {
         self.context.spawn(self.repairs.clone().repair_always());
         let catalog = self.shards.catalog();
         self.replicas.spawn_tasks(&catalog);
-        // The group members of the previous process are gone. Without a majority, disconnecting
-        // them may fail for some time.
+        // The group members and the Kafka server of the previous process are gone. The address is
+        // always withdrawn, because the local catalog may be too far behind to have it.
         let disconnect = Command::Disconnect(Host {
             node: self.context.id,
             session: self.context.session - 1,
         });
-        while self
-            .context
-            .submit(disconnect.clone().into())
-            .await
-            .is_err()
-        {
-            self.context.pause_before_retry().await;
-            self.shards.ensure_running()?;
-        }
-        // The Kafka server of the previous process is gone. A new one advertises its own address.
-        let (broker, metadata) = (self.context.options.member.number, &self.context.metadata);
-        while metadata.placement().client_addresses.contains_key(&broker) {
-            let address = None;
-            let withdrawn = self
-                .context
-                .submit(crate::replication::Command::Advertise { broker, address });
-            if withdrawn.await.is_ok() {
-                break;
+        let withdraw = crate::replication::Command::Advertise {
+            broker: self.context.options.member.number,
+            address: None,
+        };
+        for command in [disconnect.into(), withdraw] {
+            // Without a majority, this may fail for some time.
+            while self.context.submit(command.clone()).await.is_err() {
+                self.context.pause_before_retry().await;
+                self.shards.ensure_running()?;
             }
-            self.context.pause_before_retry().await;
-            self.shards.ensure_running()?;
         }
         while !self.shards.has_replica(CATALOG) {
             self.context.pause_before_retry().await;
             self.shards.ensure_running()?;
         }
+        let metadata = &self.context.metadata;
         if metadata.placement().level >= GROWTH_LEVEL {
             self.clone().tell_rack().await;
         } else {

@@ -13,22 +13,33 @@ use kafka_wire::*;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
-/// A transport that loses all frames from and to the broker whose number is in `cut_off`.
-#[derive(Debug)]
-struct Cuttable<T> {
-    transport: T,
-    number: u32,
-    cut_off: Arc<AtomicU32>,
+/// The numbers of the brokers whose frames are lost. No broker has the number 0.
+#[derive(Debug, Default)]
+struct Faults {
+    /// This broker sends and receives nothing.
+    cut_off: AtomicU32,
+    /// This broker receives no requests of Raft, so its replicas cannot catch up.
+    held_back: AtomicU32,
 }
 
-impl<T: Transport> Transport for Cuttable<T> {
+#[derive(Debug)]
+struct Faulty<T> {
+    transport: T,
+    number: u32,
+    faults: Arc<Faults>,
+}
+
+impl<T: Transport> Transport for Faulty<T> {
     fn start(&self, inbox: Inbox) -> Result<()> {
         self.transport.start(inbox)
     }
 
     fn send(&self, to: &str, lane: Lane, frame: Vec<u8>) {
-        let cut_off = self.cut_off.load(SeqCst);
-        if self.number != cut_off && to != cut_off.to_string() {
+        let receiver = to.parse().unwrap();
+        let is_cut = [self.number, receiver].contains(&self.faults.cut_off.load(SeqCst));
+        let is_held_back = receiver == self.faults.held_back.load(SeqCst)
+            && frame.windows(4).any(|bytes| bytes == b"Raft");
+        if !is_cut && !is_held_back {
             self.transport.send(to, lane, frame);
         }
     }
@@ -38,14 +49,17 @@ impl<T: Transport> Transport for Cuttable<T> {
     }
 }
 
-fn open(network: &MemoryNetwork, cut_off: &Arc<AtomicU32>, number: u32, disk: &SimDisk) -> Broker {
-    let transport = Cuttable {
+fn cluster(network: &MemoryNetwork, faults: &Arc<Faults>, number: u32) -> Cluster {
+    let transport = Faulty {
         transport: network.transport(&number.to_string()),
         number,
-        cut_off: cut_off.clone(),
+        faults: faults.clone(),
     };
-    let cluster = Cluster::new(number, number.to_string(), transport);
-    let options = Broker::options().cluster(cluster.peers(["1", "2", "3"]));
+    Cluster::new(number, number.to_string(), transport).peers(["1", "2", "3"])
+}
+
+fn open(cluster: &Cluster, disk: &SimDisk) -> Broker {
+    let options = Broker::options().cluster(cluster.clone());
     options.open_in(disk.root()).unwrap()
 }
 
@@ -54,20 +68,25 @@ struct Three {
     disks: [SimDisk; 3],
     brokers: Vec<Broker>,
     servers: Vec<KafkaServer>,
-    cut_off: Arc<AtomicU32>,
+    faults: Arc<Faults>,
 }
 
 impl Three {
     /// The brokers have the numbers 1 to 3. The first `server_count` of them run a server.
+    ///
+    /// This returns when any one broker may fail, and all know the topic and each other's servers.
     fn start(server_count: usize) -> Self {
-        let (network, cut_off) = (MemoryNetwork::new(), Arc::<AtomicU32>::default());
+        let (network, faults) = (MemoryNetwork::new(), Arc::<Faults>::default());
         let disks = [1, 2, 3].map(SimDisk::new);
+        let clusters = [1, 2, 3].map(|number| cluster(&network, &faults, number));
         let brokers = std::thread::scope(|scope| {
-            let (network, cut_off, disks) = (&network, &cut_off, &disks);
-            let open =
-                move |number: u32| open(network, cut_off, number, &disks[number as usize - 1]);
-            let threads = [1, 2, 3].map(|number| scope.spawn(move || open(number)));
+            let (clusters, disks) = (&clusters, &disks);
+            let threads = [0, 1, 2].map(|at| scope.spawn(move || open(&clusters[at], &disks[at])));
             Vec::from(threads.map(|thread| thread.join().unwrap()))
+        });
+        wait_for("three replicas of each shard", || {
+            let tolerated_failures = clusters[0].describe().unwrap().tolerated_failures();
+            (tolerated_failures == 1).then_some(())
         });
         let bind = |broker| KafkaServer::bind(broker, "127.0.0.1:0").unwrap();
         let servers = brokers.iter().take(server_count).map(bind).collect();
@@ -76,10 +95,14 @@ impl Three {
             disks,
             brokers,
             servers,
-            cut_off,
+            faults,
         };
         let created = three.client(1).call(7, admin::create("orders", 3, &[]));
         assert_eq!(created.topics[0].replication_factor, 3);
+        // The catalog has the addresses before the topic.
+        for broker in &three.brokers {
+            wait_for("the topic", || broker.topic("orders").ok());
+        }
         three
     }
 
@@ -101,7 +124,7 @@ impl Three {
     fn produce(&self, asked: i32, batch: &[u8]) -> (MetadataResponsePartition, i64) {
         wait_for("a leader to take the batch", || {
             let partition = self.partition(asked)?;
-            if partition.leader_id as u32 == self.cut_off.load(SeqCst) {
+            if partition.leader_id as u32 == self.faults.cut_off.load(SeqCst) {
                 return None;
             }
             let mut leader = self.client(partition.leader_id);
@@ -176,7 +199,7 @@ fn a_broker_that_does_not_respond_is_offline_and_not_in_sync() {
         })
     };
     wait_for_state("all brokers", &[1, 2, 3], &[]);
-    three.cut_off.store(3, SeqCst);
+    three.faults.cut_off.store(3, SeqCst);
     wait_for_state("the loss of broker 3", &[1, 2], &[3]);
 
     three.client(1).call(7, admin::create("more", 1, &[]));
@@ -201,7 +224,7 @@ fn a_broker_that_does_not_respond_is_offline_and_not_in_sync() {
             .map(|it| it.log_end_offset == quorum.high_watermark);
         (quorum.leader_epoch > 0 && has_all.eq([true, true, false])).then_some(())
     });
-    three.cut_off.store(0, SeqCst);
+    three.faults.cut_off.store(0, SeqCst);
     wait_for_state("the return of broker 3", &[1, 2, 3], &[]);
 }
 
@@ -213,7 +236,11 @@ fn one_server_is_enough_for_all_partitions() {
         wait_for("the batch to be stored", || {
             (client.produce("orders", partition, numbered_batch(7, 0, 0)) == (0, 0)).then_some(())
         });
-        let data = fetched(client.call(12, long_fetch("orders", partition, 0)));
+        // The shard may be changing its leader.
+        let data = wait_for("a leader to respond", || {
+            let data = fetched(client.call(12, long_fetch("orders", partition, 0)));
+            Some(data).filter(|it| ![6, 7].contains(&it.error_code))
+        });
         assert_eq!(base_offsets(&data), [0]);
     }
     // A second server takes its partitions, and gives them back when it stops.
@@ -243,7 +270,7 @@ fn clients_lose_nothing_when_the_leader_is_cut_off() {
     });
     let (old, _) = three.produce(1, &numbered_batch(7, 0, 0));
     let (survivor, mut stranded) = (old.leader_id % 3 + 1, three.client(old.leader_id));
-    three.cut_off.store(old.leader_id as u32, SeqCst);
+    three.faults.cut_off.store(old.leader_id as u32, SeqCst);
 
     // An append that the old leader cannot finish is refused long before its own timeout.
     stranded.send(11, &produce("orders", 0, numbered_batch(7, 0, 3)));
@@ -254,7 +281,7 @@ fn clients_lose_nothing_when_the_leader_is_cut_off() {
     assert!([6, 7].contains(&produced(stranded.receive(11)).0));
 
     // A client that has read to the end is never told that its offset is out of range.
-    let new = wait_for("a new leader", || {
+    wait_for("a new leader with a new epoch", || {
         let new = three
             .partition(survivor)
             .filter(|it| it.leader_id != old.leader_id)?;
@@ -265,9 +292,9 @@ fn clients_lose_nothing_when_the_leader_is_cut_off() {
         );
         assert!([0, 6, 7].contains(&fetch_code), "{fetch_code}");
         assert!(code != 0 || end == 3, "the log ends at {end}");
-        (code == 0).then_some(new)
+        // A broker may hear of the leader before it applies the entry that begins the epoch.
+        (code == 0 && new.leader_epoch > old.leader_epoch).then_some(())
     });
-    assert!(new.leader_epoch > old.leader_epoch);
     // The new leader recognises the repeat of a batch.
     assert_eq!(three.produce(survivor, &numbered_batch(7, 0, 0)).1, 0);
     assert_eq!(three.produce(survivor, &numbered_batch(7, 0, 3)).1, 3);
@@ -288,26 +315,32 @@ fn clients_lose_nothing_when_the_leader_is_cut_off() {
 fn a_broker_that_restarts_without_a_server_gets_no_clients() {
     let mut three = Three::start(2);
     let mut client = three.client(1);
-    let mut broker_count = || client.call(12, metadata("orders")).brokers.len();
-    wait_for("both addresses", || (broker_count() == 2).then_some(()));
+    // A broker with an address stays among the replicas while it is offline.
+    let mut has_address = || {
+        let partition = client.topic("orders").partitions.remove(0);
+        partition.replica_nodes.contains(&2)
+    };
     // In this order the server cannot withdraw its address, as in a crash.
     three.brokers[1].close().unwrap();
     three.servers.pop();
-    assert_eq!(broker_count(), 2);
-    let _restarted = open(
-        &three.network,
-        &three.cut_off,
-        2,
-        &three.disks[1].after_kill(),
-    );
-    wait_for("the withdrawal", || (broker_count() == 1).then_some(()));
+    assert!(has_address());
+
+    // The broker starts from a checkpoint of the catalog, which may be older than its address.
+    three.faults.held_back.store(2, SeqCst);
+    let cluster = cluster(&three.network, &three.faults, 2);
+    let disk = three.disks[1].after_kill();
+    let opening = std::thread::spawn(move || open(&cluster, &disk));
+    wait_for("the withdrawal", || (!has_address()).then_some(()));
+    three.faults.held_back.store(0, SeqCst);
+    let _restarted = opening.join().unwrap();
+    assert_eq!(client.call(12, metadata("orders")).brokers.len(), 1);
 }
 
 impl Three {
     /// The one broker that takes the requests of groups, apart from one that is cut off.
     fn coordinator(&self) -> i32 {
-        let numbers =
-            (1..=self.servers.len() as i32).filter(|it| *it as u32 != self.cut_off.load(SeqCst));
+        let numbers = (1..=self.servers.len() as i32)
+            .filter(|it| *it as u32 != self.faults.cut_off.load(SeqCst));
         wait_for("all brokers to agree on a coordinator", || {
             let find = |asked| {
                 self.client(asked)
@@ -348,7 +381,7 @@ fn a_mixed_group_goes_on_at_the_next_coordinator_without_a_round() {
     assert_eq!(all, [0, 1, 2]);
     assert_eq!(remote.commit(share[0], 41), 0);
 
-    three.cut_off.store(old as u32, SeqCst);
+    three.faults.cut_off.store(old as u32, SeqCst);
     assert_eq!(remote.commit(share[0], 1), 16, "it cannot reach a majority");
     remote.client = three.client(three.coordinator());
     assert_eq!(remote.heartbeat(), 0);
@@ -360,7 +393,7 @@ fn a_mixed_group_goes_on_at_the_next_coordinator_without_a_round() {
     assert_eq!(remote.commit(share[0], 42), 0);
 
     // The commit that was stuck in the old coordinator must not take the offset back.
-    three.cut_off.store(0, SeqCst);
+    three.faults.cut_off.store(0, SeqCst);
     let returned = &three.brokers[old as usize - 1];
     returned
         .reset_group_offsets("after", [(("orders", 0), 0)])
@@ -374,7 +407,7 @@ impl Three {
     /// Sends a request to each broker in turn, until the leader of its partition takes it.
     fn produce_anywhere(&self, request: &ProduceRequest) {
         wait_for("a leader to take the batch", || {
-            let mut numbers = (1..=3).filter(|it| *it as u32 != self.cut_off.load(SeqCst));
+            let mut numbers = (1..=3).filter(|it| *it as u32 != self.faults.cut_off.load(SeqCst));
             let is_taken = numbers.any(|number| {
                 let (code, _) = produced(self.client(number).call(11, request.clone()));
                 assert!([0, 3, 6, 7, 19].contains(&code), "{code} is fatal");
@@ -395,7 +428,7 @@ impl Three {
 
     /// Closes the broker with this number, and returns another one.
     fn close(&self, number: i32) -> &Broker {
-        self.cut_off.store(number as u32, SeqCst);
+        self.faults.cut_off.store(number as u32, SeqCst);
         let _ = self.brokers[number as usize - 1].close();
         &self.brokers[number as usize % 3]
     }
@@ -441,7 +474,7 @@ fn a_commit_that_was_stuck_in_the_old_coordinator_does_not_end_the_next_transact
     let old = three.coordinator();
     let mut producer = Producer::new(three.client(old), 600_000);
     three.open_transaction(&mut producer, 0, 1);
-    three.cut_off.store(old as u32, SeqCst);
+    three.faults.cut_off.store(old as u32, SeqCst);
     assert_eq!(producer.end(true), 16, "it cannot reach a majority");
 
     let end = |producer: &mut Producer, committed: bool| {
@@ -454,7 +487,7 @@ fn a_commit_that_was_stuck_in_the_old_coordinator_does_not_end_the_next_transact
     three.open_transaction(&mut producer, 3, 2);
 
     // This command is applied after the one that was stuck.
-    three.cut_off.store(0, SeqCst);
+    three.faults.cut_off.store(0, SeqCst);
     let returned = &three.brokers[old as usize - 1];
     returned
         .reset_group_offsets("after", [(("orders", 0), 0)])
@@ -468,7 +501,7 @@ fn the_next_coordinator_aborts_the_transaction_of_a_closed_broker() {
     let three = Three::start(3);
     let old = three.coordinator();
     let broker = &three.brokers[old as usize - 1];
-    let orders = wait_for("the topic", || broker.topic("orders").ok());
+    let orders = broker.topic("orders").unwrap();
     let options = broker.transactional_producer("local").buffer_bytes(0);
     let timeout = std::time::Duration::from_secs(3);
     let mut local = options.timeout(timeout).build().unwrap();
