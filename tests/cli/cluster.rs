@@ -147,7 +147,11 @@ fn a_cluster_of_processes_survives_the_end_of_its_leader() {
         .output()
         .unwrap();
     Run::from(removed).ok();
-    assert!(!describe(other).contains(&addresses[leader]));
+    // The broker that was asked need not be in the majority that has agreed.
+    let removed_at = Instant::now();
+    while describe(other).contains(&addresses[leader]) {
+        assert!(removed_at.elapsed() < Duration::from_secs(30));
+    }
     refused(
         "of-cluster",
         on(&dir.join((leader + 1).to_string()), "topic create orders")

@@ -93,10 +93,20 @@ pub(crate) fn open_all(network: &MemoryNetwork, disks: [SimDisk; 3]) -> Vec<Serv
     })
 }
 
+/// A new cluster in which any one broker may fail.
 pub(crate) fn three() -> (MemoryNetwork, Vec<Server>) {
     let network = MemoryNetwork::new();
     let servers = open_all(&network, [1, 2, 3].map(SimDisk::new));
+    wait_for_votes(&servers[0]);
     (network, servers)
+}
+
+/// Waits until each shard has three voters. A new broker may open before it is given replicas.
+fn wait_for_votes(server: &Server) {
+    wait_for("vote", || {
+        let cluster = server.cluster.describe().unwrap();
+        (cluster.brokers.len() == 3 && cluster.tolerated_failures() == 1).then_some(())
+    });
 }
 
 /// Calls `look` until it returns something.
@@ -1010,10 +1020,7 @@ fn a_broker_that_was_alone_founds_a_cluster() {
     );
 
     // A new disk takes the place of one that is gone.
-    wait_for("vote", || {
-        let brokers = servers[0].cluster.describe().unwrap().brokers;
-        (brokers.len() == 3 && brokers.iter().all(|broker| broker.has_vote)).then_some(())
-    });
+    wait_for_votes(&servers[0]);
     drop(servers.remove(2));
     servers.push(open(&network, 3, SimDisk::new(4)));
     assert_eq!(
@@ -1021,10 +1028,7 @@ fn a_broker_that_was_alone_founds_a_cluster() {
             .filter(|values| values.len() == 500)),
         before
     );
-    wait_for("vote", || {
-        let brokers = servers[2].cluster.describe().unwrap().brokers;
-        (brokers.len() == 3 && brokers.iter().all(|broker| broker.has_vote)).then_some(())
-    });
+    wait_for_votes(&servers[2]);
     // Both others are needed for a majority with the new one.
     drop(servers.remove(0));
     servers[1]
