@@ -289,3 +289,34 @@ fn the_fetches_of_a_consumer_share_its_limit() {
         assert!(counts.iter().all(|count| *count <= 16), "{counts:?}");
     });
 }
+
+#[test]
+fn an_election_does_not_lengthen_the_wait_for_a_lost_response() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let (_, target) = world.add_broker().await;
+        let replicas = [1, 3, 4];
+        let link = |from: u32, to: u32| (from.to_string(), to.to_string());
+        let between = replicas.map(|from| replicas.map(|to| link(from, to)));
+        world.net.0.lock().cut.extend(between.into_iter().flatten());
+        world.restart(&replicas, SimDisk::after_kill).await;
+        // The next transfer of leadership, which ends any wait, is far off then.
+        sleep(5000).await;
+        // Without a leader, each attempt fails at once.
+        let log = world.partition(target, "orders");
+        let fetch = log.fetch(0, FetchLimits::about(1000));
+        sleep(1000).await;
+
+        world.net.0.lock().cut.clear();
+        let replica = |number| world.node(number).shards.get(2);
+        let leads = |number: &u32| replica(*number).is_some_and(|it| it.raft.is_leader());
+        until("there is a leader", || replicas.iter().any(leads)).await;
+        // The first response of the new leader is lost.
+        world.net.0.lock().copy_delay = 60_000;
+        sleep(300).await;
+        world.net.0.lock().copy_delay = 0;
+
+        let fetched = Types::timeout(Duration::from_secs(3), fetch).await;
+        assert_eq!(fetched.expect("it is repeated").unwrap().log_end, 1);
+    });
+}
