@@ -11,7 +11,7 @@ use crate::cluster::message::Request;
 use crate::cluster::metadata::Placement;
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::router::Router;
-use crate::cluster::shard::Shard;
+use crate::cluster::shard::{Shard, last_response};
 use crate::cluster::shards::Shards;
 use crate::cluster::state::shard::PartitionState;
 use crate::cluster::status::Statuses;
@@ -553,13 +553,8 @@ impl Controller {
             return Ok(());
         }
         let metrics = catalog.metrics();
-        let voters: Vec<_> = metrics.membership_config.membership().voter_ids().collect();
-        if 2 * voters
-            .iter()
-            .filter(|node| **node == self.context.id || catalog.is_alive(&metrics, **node))
-            .count()
-            <= voters.len()
-        {
+        let voters = metrics.membership_config.membership().voter_ids().collect();
+        if !catalog.is_majority(&voters, |node| catalog.is_alive(&metrics, node)) {
             // Without a majority, it is this broker that is cut off, and another one may lead. So
             // restart the timers.
             *timers = GroupTimers::start();
@@ -571,11 +566,9 @@ impl Controller {
         let hosts = coordinator.hosts();
         drop(coordinator);
         for host in hosts.into_iter().filter(|it| it.node != self.context.id) {
-            let heard = metrics
-                .heartbeat
-                .as_ref()
-                .and_then(|heartbeat| heartbeat.get(&host.node).copied().flatten());
-            let heard = heard.map_or(timers.since, |heard| (*heard).max(timers.since));
+            let heard = last_response(&metrics, host.node);
+            let heard = heard.map_or(timers.since, |heard| heard.max(timers.since));
+
             if now - heard > self.context.timing().broker_timeout() {
                 commands.push(coordinator::Command::Disconnect(host));
             }

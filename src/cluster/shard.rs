@@ -30,6 +30,7 @@ use crate::replication::{CATALOG, Command, diverged};
 use crate::settings::{Retention, TopicOptions};
 use crate::topic::check_name;
 use crate::{Error, ErrorKind, Result};
+use openraft::alias::InstantOf;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 use openraft::{ChangeMembers, RaftMetrics, ReadPolicy};
@@ -324,12 +325,36 @@ impl Shard {
     /// Whether this replica leads, and most voters have responded to it recently.
     pub(crate) fn has_majority(&self) -> bool {
         self.with_metrics(|metrics| {
-            let is_heard = |node: &&u64| **node == self.id || self.is_alive(metrics, **node);
-            let is_majority =
-                |voters: &BTreeSet<u64>| 2 * voters.iter().filter(is_heard).count() > voters.len();
             let configs = metrics.membership_config.membership().get_joint_config();
-            metrics.state.is_leader() && configs.iter().all(is_majority)
+            let is_alive = |voters| self.is_majority(voters, |node| self.is_alive(metrics, node));
+            metrics.state.is_leader() && configs.iter().all(is_alive)
         })
+    }
+
+    /// Whether this replica and the nodes for which `counts` holds are a majority of `voters`.
+    pub(crate) fn is_majority(&self, voters: &BTreeSet<u64>, counts: impl Fn(u64) -> bool) -> bool {
+        let counted = voters
+            .iter()
+            .filter(|node| **node == self.id || counts(**node));
+        2 * counted.count() > voters.len()
+    }
+
+    /// Whether most of `voters` respond to a new heartbeat of this leader. A node that counts as
+    /// alive may have died a moment ago.
+    async fn reaches_majority_of(&self, voters: &BTreeSet<u64>) -> bool {
+        let start = Types::now();
+        let may_respond =
+            self.with_metrics(|it| self.is_majority(voters, |node| self.is_alive(it, node)));
+        if !may_respond || self.raft.trigger().heartbeat().await.is_err() {
+            return false;
+        }
+        let have_responded = |metrics: &RaftMetrics<Types>| {
+            self.is_majority(voters, |node| last_response(metrics, node) >= Some(start))
+        };
+        let wait = self
+            .raft
+            .wait(Some(self.context.timing().liveness_timeout()));
+        wait.metrics(have_responded, "heartbeats").await.is_ok()
     }
 
     /// Whether this replica leads, has applied an entry, and knows that each voter has stored one.
@@ -348,12 +373,8 @@ impl Shard {
 
     /// Whether a node has responded to this leader recently.
     pub(crate) fn is_alive(&self, metrics: &RaftMetrics<Types>, node: u64) -> bool {
-        let heard = metrics
-            .heartbeat
-            .as_ref()
-            .and_then(|heartbeat| heartbeat.get(&node).copied().flatten());
         let timeout = self.context.timing().liveness_timeout();
-        heard.is_some_and(|heard| Types::now() - *heard < timeout)
+        last_response(metrics, node).is_some_and(|heard| Types::now() - heard < timeout)
     }
 
     /// What this leader knows of its followers. The shard is placed on the `wanted` brokers.
@@ -707,6 +728,10 @@ impl Shard {
         if self.number == CATALOG && next == present && present.iter().all(is_alive) {
             self.spread_votes_over_racks(&all, &mut next, &ready);
         }
+        // A change needs a majority of the next voters, and cannot be taken back without one.
+        if next != present && !self.reaches_majority_of(&next).await {
+            next = present.clone();
+        }
         if next != present || members.get_joint_config().len() > 1 {
             // A demoted voter stays as a learner, and leaves by itself.
             self.raft
@@ -975,6 +1000,11 @@ fn has_nearly_all(metrics: &RaftMetrics<Types>, node: u64) -> bool {
         .as_ref()
         .and_then(|replication| replication.get(&node).copied().flatten());
     matching.is_some_and(|entry| entry.index + LAG_MAX >= committed)
+}
+
+/// When the leader has sent the latest request to which a node has responded.
+pub(crate) fn last_response(metrics: &RaftMetrics<Types>, node: u64) -> Option<InstantOf<Types>> {
+    Some(**metrics.heartbeat.as_ref()?.get(&node)?.as_ref()?)
 }
 
 /// Whether no single log can have both entries. Along a log, the leader ids never go down.

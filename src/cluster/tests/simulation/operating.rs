@@ -256,3 +256,25 @@ fn a_late_request_to_remove_a_broker_spares_its_successor() {
         assert!(leader.shards.brokers().contains(&4));
     });
 }
+
+/// The two voters would be no majority until the dead one returned, and could not replace it.
+#[test]
+fn a_move_does_not_make_a_shard_depend_on_a_dead_broker() {
+    // At first, the dead broker still counts as alive.
+    for pause in [0, 4000] {
+        Runtime::with_seed(1).block_on(async {
+            let mut world = World::with_orders().await;
+            let leader = world.node(2).shards.get(1).unwrap();
+            assert!(leader.raft.is_leader());
+            world.stop(3).await;
+            sleep(pause).await;
+            let (wanted, brokers) = ([2, 3].into(), [1, 2, 3].into());
+            let change = leader.maintain_membership(&wanted, &brokers);
+            let _ = Types::timeout(Duration::from_secs(5), change).await;
+            world.start(3, new_disk(3)).await;
+            world.entered(3).await.unwrap();
+            sleep(2000).await;
+            world.assert_works().await;
+        });
+    }
+}
