@@ -8,13 +8,15 @@ use crate::cluster::codec::Mirrored;
 use crate::cluster::context::Context;
 use crate::cluster::message::{Query, ReadRequest, ReadResponse, Request};
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
+use crate::cluster::replica_log::PartitionKey;
 use crate::cluster::router::Router;
 use crate::cluster::shard::Shard;
 use crate::cluster::shards::Shards;
+use crate::cluster::state::State;
 use crate::cluster::status::Statuses;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{Types, on_disk};
-use crate::log::{FetchLimits, Log, LogReader, Offsets};
+use crate::log::{FetchLimits, Log, LogReader, OffsetQuery, Offsets};
 use crate::partition::{AtEnd, REPLICA_LEVEL};
 use crate::receipt::{Pending, Receipt};
 
@@ -315,6 +317,9 @@ impl Reads {
     async fn read(&self, shard: &Shard, request: ReadRequest) -> Result<Option<ReadResponse>> {
         let (metadata, broker) = (self.context.metadata.clone(), self.context.broker.clone());
         let key = (request.topic_id, request.partition);
+        if let Query::Offsets(OffsetQuery::TransactionStart(producer_id)) = request.query {
+            return Ok(find_transaction_start(shard, key, producer_id).await);
+        }
         let open =
             move || metadata.with_partition(&broker.upgrade()?, key, |log| Ok(log.0.clone()));
         let Some(log) = on_disk(open).await? else {
@@ -349,6 +354,39 @@ impl Reads {
             .await
             .map(Some)
     }
+}
+
+/// Answers [`OffsetQuery::TransactionStart`] from the state of the shard. `None`: this broker does
+/// not lead.
+///
+/// The log may not know the answer: a replica that was copied or repaired after a deletion has
+/// never had the first records of the transaction.
+async fn find_transaction_start(
+    shard: &Shard,
+    key: PartitionKey,
+    producer_id: i64,
+) -> Option<ReadResponse> {
+    if !shard.pass_read_barrier().await {
+        return None;
+    }
+    let find = move |state: &State| {
+        let row = state.shard.logs.get(&key);
+        let first = row.and_then(|row| row.producers.transaction_start(producer_id));
+        let log_start = row.map_or(0, |row| row.start);
+        Offsets {
+            log_start,
+            log_end: row.map_or(0, |row| row.end),
+            // A lower bound is enough, because the receiver keeps the highest one that it knows.
+            stable_end: log_start,
+            found: first.map(|first| (first, 0)),
+            purges: row.map(|row| row.purges).unwrap_or_default(),
+        }
+    };
+    Some(ReadResponse {
+        offsets: shard.machine.with_state(find).await,
+        batches: Vec::new(),
+        aborted: Vec::new(),
+    })
 }
 
 fn read_log(log: &Arc<Log>, query: Query) -> Result<ReadResponse> {

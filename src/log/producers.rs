@@ -169,7 +169,7 @@ impl Producers {
     }
 
     /// The first offset of a producer's open transaction.
-    pub(super) fn transaction_start(&self, producer_id: i64) -> Option<u64> {
+    pub(crate) fn transaction_start(&self, producer_id: i64) -> Option<u64> {
         self.0.get(&producer_id)?.transaction_start
     }
 

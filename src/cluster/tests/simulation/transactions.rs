@@ -4,6 +4,7 @@
 //! following job as the offset of a group. So each partition must end up with each job once, and the
 //! offset has to agree. A producer that asks for a commit after its successor has begun must fail.
 
+use super::neighbours::assert_says;
 use super::reads::read_to;
 use super::*;
 use crate::coordinator::{Origin, ProducerEpoch, TransactionAction};
@@ -362,5 +363,50 @@ fn a_transaction_is_not_committed_while_no_leader_can_say_that_it_is_complete() 
         let broker = world.broker(1);
         let commit = broker.end_transaction(&job.id, producer, Outcome::Committed, None);
         assert_eq!(commit.await.unwrap_err().kind(), ErrorKind::Unavailable);
+    });
+}
+
+/// Opens a transaction with a long timeout, and deletes its record in partition 0.
+async fn open_incomplete_transaction(world: &World) -> (Arc<str>, ProducerEpoch) {
+    let job = Job {
+        id: "left".into(),
+        servers: world.servers.clone(),
+        is_over: Arc::default(),
+        outcomes: Mutex::default(),
+        last_epoch: Mutex::default(),
+    };
+    let (broker, timeout) = (world.broker(1), Duration::from_secs(600));
+    let init = broker.init_transactional_id(&job.id, timeout, Origin::Client, None, None);
+    let producer = init.await.unwrap();
+    job.write(producer, 0, 0, 0).await.unwrap();
+    let deletion = Command::DeleteRecords {
+        topic_id: ORDERS,
+        partition: 0,
+        before: 2,
+    };
+    let proposals = world.node(1).context.proposals(2).clone();
+    proposals.submit(deletion, Arc::new(Detached)).unwrap();
+    sleep(1000).await;
+    (job.id, producer)
+}
+
+#[test]
+fn a_leader_that_never_had_the_deleted_records_refuses_their_transaction() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let (id, producer) = open_incomplete_transaction(&world).await;
+        let placement = world.node(1).context.metadata.placement();
+        let leader = placement.preferred_leader(2).unwrap();
+        (1..=3).for_each(|number| world.checkpoint(number));
+        world.restart(&[leader], |_| new_disk(9)).await;
+        world.entered(leader).await.unwrap();
+        let replica = || world.node(leader).shards.get(2);
+        until("it leads", || {
+            replica().is_some_and(|it| it.raft.is_leader())
+        })
+        .await;
+        let broker = world.broker(1);
+        let commit = broker.end_transaction(&id, producer, Outcome::Committed, None);
+        assert_says(&commit.await.unwrap_err(), ErrorKind::Conflict, "deleted");
     });
 }
