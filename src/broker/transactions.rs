@@ -502,6 +502,10 @@ impl Broker {
             return Ok(());
         };
         if let Err(error) = self.abort_or_finish(id, key).await {
+            // While the transaction is open, an earlier copy of this request can still commit it.
+            if self.timeout_if_open(id, key)?.is_some() {
+                return Err(error);
+            }
             self.monitor().failed_once(Activity::Commit, &error);
         }
         // An earlier copy of this request may have decided on the commit before the deletion.

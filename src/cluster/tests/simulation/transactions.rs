@@ -410,3 +410,17 @@ fn a_leader_that_never_had_the_deleted_records_refuses_their_transaction() {
         assert_says(&commit.await.unwrap_err(), ErrorKind::Conflict, "deleted");
     });
 }
+
+/// A producer that is told of an abort writes its records again.
+#[test]
+fn an_incomplete_transaction_is_not_reported_as_aborted_while_it_is_open() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let (id, producer) = open_incomplete_transaction(&world).await;
+        let outage = error!(Unavailable, "the catalog has no leader");
+        world.node(1).context.proposals(CATALOG).close(outage);
+        let broker = world.broker(1);
+        let commit = broker.end_transaction(&id, producer, Outcome::Committed, None);
+        assert_eq!(commit.await.unwrap_err().kind(), ErrorKind::Unavailable);
+    });
+}
