@@ -1,7 +1,6 @@
 //! The cluster as a broker sees it: the [`Backend`] of its topics, and the [`Route`] of each
 //! partition.
 
-use crate::Result;
 use crate::broker::{Alteration, Backend, Broker, Leaders};
 use crate::cluster::message::{Query, ReadRequest, ReadResponse};
 use crate::cluster::node::Node;
@@ -15,6 +14,7 @@ use crate::record::{BatchProducer, SealedBatch};
 use crate::replication::{CATALOG, Command, Done, Replication, Waiting};
 use crate::settings::{TopicDefinition, TopicOptions};
 use crate::topic::{PartitionSource, Topic, WeakTopic};
+use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
@@ -84,10 +84,18 @@ impl Handle {
 
     /// Spreads the partitions from `first` on, which are new, over all shards of the cluster.
     fn spread_partitions(&self, topic: &mut TopicDefinition, first: u32) -> Result<()> {
-        let placement = node(&self.node)?.context.metadata.placement();
-        if first < topic.options.partitions {
-            topic.shards.spread_from(first, placement.shard_count());
+        if first >= topic.options.partitions {
+            return Ok(());
         }
+        // The catalog of this broker may lack the last shards, and a partition can never move.
+        let barrier = self.apply(coordinator::Command::Barrier.into());
+        barrier.map_err(|error| match error.kind() {
+            // The change of the topic was not sent, so its outcome is known.
+            ErrorKind::OutcomeUnknown => error!(Unavailable, "the catalog does not respond"),
+            _ => error,
+        })?;
+        let placement = node(&self.node)?.context.metadata.placement();
+        topic.shards.spread_from(first, placement.shard_count());
         Ok(())
     }
 

@@ -1467,3 +1467,54 @@ fn a_program_gets_its_response_on_the_connection_of_its_request() -> Result<()> 
     assert!(String::from_utf8_lossy(&returned.lock().unwrap()).contains("behind.invalid"));
     Ok(())
 }
+
+/// Drops the frames for broker 4 while the flag is set.
+#[derive(Debug)]
+struct Gate<T>(T, Arc<AtomicBool>);
+
+impl<T: Transport> Transport for Gate<T> {
+    fn start(&self, inbox: Inbox) -> Result<()> {
+        self.0.start(inbox)
+    }
+
+    fn send(&self, to: &str, lane: Lane, frame: Vec<u8>) {
+        if to != "4" || !self.1.load(Ordering::Relaxed) {
+            self.0.send(to, lane, frame);
+        }
+    }
+
+    fn close(&self) {
+        self.0.close();
+    }
+}
+
+#[test]
+fn a_broker_that_lags_spreads_a_new_topic_over_the_added_shards() -> Result<()> {
+    let (network, is_closed) = (MemoryNetwork::new(), Arc::<AtomicBool>::default());
+    let open = |number: u32| {
+        let (address, disk) = (number.to_string(), SimDisk::new(number.into()));
+        let transport = Gate(network.transport(&address), is_closed.clone());
+        let cluster = Cluster::new(number, &address, transport).peers(["1", "2", "3"]);
+        let options = BrokerOptions::new().cluster(cluster.clone());
+        (cluster, options.open_in(disk.root()).unwrap(), disk)
+    };
+    let founders = thread::scope(|scope| {
+        let threads = [1, 2, 3].map(|number| scope.spawn(move || open(number)));
+        threads.map(|thread| thread.join().unwrap())
+    });
+    let (_, lagging, disk) = open(4);
+    is_closed.store(true, Ordering::Relaxed);
+    wait_for("added shard", || founders[0].0.grow_shards(5).ok());
+    thread::scope(|scope| {
+        let creation = scope.spawn(|| lagging.create_topic("orders", TopicOptions::new()));
+        thread::sleep(Duration::from_millis(200));
+        is_closed.store(false, Ordering::Relaxed);
+        creation.join().unwrap()
+    })?;
+    let file = disk.root().open_directory("orders")?.open("topic")?;
+    let mut settings = vec![0; file.len()? as usize];
+    file.read_at(&mut settings, 0)?;
+    let settings = String::from_utf8_lossy(&settings);
+    assert!(settings.contains("shard_counts"), "{settings}");
+    Ok(())
+}
