@@ -207,9 +207,13 @@ impl Replicas {
     /// Opens the replicas that this broker needs, and deletes those that it has not needed for some
     /// time.
     pub(crate) async fn maintain(self: Arc<Self>) {
-        let mut unneeded_since = BTreeMap::new();
+        let (mut unneeded_since, mut next_search) = (BTreeMap::new(), Types::now());
         loop {
             self.context.tick().await;
+            if Types::now() >= next_search {
+                next_search = Types::now() + MAINTENANCE_INTERVAL;
+                self.withdraw_lost_replicas().await;
+            }
             // Work that fails is retried in the next round.
             let placement = self.context.metadata.placement();
             for number in placement.data_shards() {
@@ -231,6 +235,26 @@ impl Replicas {
                     self.context
                         .tasks
                         .report(number, "delete the replica", deleted);
+                }
+            }
+        }
+    }
+
+    /// Asks the leaders to remove the replicas that were lost with an earlier disk of this broker,
+    /// and get no successor because their shards have moved away. A member that never responds
+    /// would keep its shard from removing tombstones.
+    async fn withdraw_lost_replicas(&self) {
+        let absent = self.absent.lock().clone();
+        for number in absent {
+            for replica in self.statuses.silent_learners(number) {
+                let Some(leader) = self.router.leader_of(number).await else {
+                    continue;
+                };
+                let (rpc, request) = (&self.context.rpc, Request::Leave(number, replica));
+                let timeout = 2 * self.context.request_timeout();
+                let response = rpc.call(&leader, Lane::Control, &request, timeout);
+                if !response.await.unwrap_or(false) {
+                    self.router.forget_leader(number);
                 }
             }
         }

@@ -8,7 +8,7 @@ use crate::cluster::context::Context;
 use crate::cluster::description::{
     BrokerDescription, ClusterDescription, ReplicaDescription, ReplicaState, ShardDescription,
 };
-use crate::cluster::message::{BrokerStatus, LeaderStatus, ReplicaStatus, Request};
+use crate::cluster::message::{BrokerStatus, LeaderStatus, MemberStatus, ReplicaStatus, Request};
 use crate::cluster::shard::{LAG_MAX, Shard};
 use crate::cluster::shards::Shards;
 use crate::cluster::space::Room;
@@ -377,7 +377,7 @@ impl Statuses {
 
     /// Whether the leader of a shard has said that a replica of this broker votes.
     pub(crate) fn has_vote_in(&self, shard: u32) -> bool {
-        self.own_members(shard).values().any(|has_vote| *has_vote)
+        self.own_members(shard).values().any(|it| it.has_vote)
     }
 
     /// Whether the leader of a shard still lists an earlier replica of this broker than `replica`.
@@ -385,8 +385,15 @@ impl Statuses {
         self.own_members(shard).keys().any(|id| *id != replica)
     }
 
-    /// The ids of this broker's replicas that the leader of a shard lists, and whether each votes.
-    fn own_members(&self, shard: u32) -> BTreeMap<u64, bool> {
+    /// The ids of this broker's replicas that have no vote, and do not respond to their leader.
+    pub(crate) fn silent_learners(&self, shard: u32) -> Vec<u64> {
+        let mut members = self.own_members(shard);
+        members.retain(|_, it| !it.has_vote && !it.is_alive);
+        members.into_keys().collect()
+    }
+
+    /// The replicas of this broker that the leader of a shard lists, by their ids.
+    fn own_members(&self, shard: u32) -> BTreeMap<u64, MemberStatus> {
         let own = self.context.options.member.number;
         let heard = self.heard.lock();
         let alive = heard.values().filter(|heard| self.is_alive(heard));
@@ -395,7 +402,7 @@ impl Statuses {
             return BTreeMap::new();
         };
         let members = leader.members.iter().filter(|(_, it)| it.broker == own);
-        members.map(|(id, it)| (*id, it.has_vote)).collect()
+        members.map(|(id, it)| (*id, it.clone())).collect()
     }
 
     /// Adds which brokers are alive and which replicas are in sync.

@@ -718,3 +718,21 @@ fn a_replica_that_is_damaged_while_it_moves_away_does_not_stay_a_member() {
         .await;
     });
 }
+
+#[test]
+fn a_replica_whose_disk_is_lost_while_it_moves_away_does_not_stay_a_member() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        let (source, target) = world.add_broker().await;
+        let controller = world.node(1).controller.clone();
+        controller.move_replica(2, source, target).await.unwrap();
+        world.restart(&[source], |_| new_disk(9)).await;
+        // A member that never responds would keep all tombstones from being removed.
+        until("the source is no member", || {
+            world.node(target).shards.get(2).is_some_and(|shard| {
+                shard.is_member() && shard.members().nodes().all(|(_, it)| it.number != source)
+            })
+        })
+        .await;
+    });
+}
