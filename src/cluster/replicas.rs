@@ -18,7 +18,7 @@ use crate::cluster::space::Room;
 use crate::cluster::state::State;
 use crate::cluster::status::Statuses;
 use crate::cluster::transport::Lane;
-use crate::cluster::types::{Types, on_disk};
+use crate::cluster::types::{LogId, Types, on_disk};
 use crate::disk::Directory;
 use crate::error::unless;
 use crate::log::Log;
@@ -42,6 +42,8 @@ const DAMAGED: &str = "-damaged";
 const VOTE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Each replica compares its entries with those of the leader after this many heartbeats.
 const COMPARE_HEARTBEATS: u32 = 50;
+/// The pause between two attempts to resume a replica grows to this many times the first one.
+const BACKOFF_MAX: u32 = 8;
 
 /// Opens, verifies and deletes the replicas on this broker.
 pub(crate) struct Replicas {
@@ -60,6 +62,10 @@ struct Attempt {
     at: InstantOf<Types>,
     /// The least free space of the disk since then.
     free_bytes_min: Option<u64>,
+    /// The last entry that the replica had applied.
+    applied: Option<LogId>,
+    /// The least time until the next attempt.
+    pause: Duration,
 }
 
 impl Replicas {
@@ -576,6 +582,9 @@ impl Replicas {
     fn begin_attempt(&self, number: u32, error: &Error) -> bool {
         let (space, at) = (&self.context.space, Types::now());
         let free_bytes = space.free_bytes();
+        let shard = self.shards.get(number);
+        let applied = shard.and_then(|shard| shard.with_metrics(|it| it.last_applied));
+        let mut pause = self.context.timing().liveness_timeout();
         let mut attempts = self.attempts.lock();
         if let Some(last) = attempts.get_mut(&number) {
             last.free_bytes_min = last.free_bytes_min.min(free_bytes);
@@ -583,12 +592,22 @@ impl Replicas {
             // vain. But a little room may be enough for it to apply a deletion.
             let has_room = space.room() != Room::Full || free_bytes > last.free_bytes_min;
             let is_waiting = error.kind() == ErrorKind::NoSpace && !has_room;
-            if is_waiting || at - last.at < self.context.timing().liveness_timeout() {
+            // A quota refuses writes although the disk reports free space.
+            let was_in_vain = error.kind() == ErrorKind::NoSpace && applied == last.applied;
+            if is_waiting || at - last.at < if was_in_vain { last.pause } else { pause } {
                 return false;
             }
+            if was_in_vain {
+                pause = (2 * last.pause).min(BACKOFF_MAX * pause);
+            }
         }
-        let free_bytes_min = free_bytes;
-        attempts.insert(number, Attempt { at, free_bytes_min });
+        let attempt = Attempt {
+            at,
+            free_bytes_min: free_bytes,
+            applied,
+            pause,
+        };
+        attempts.insert(number, attempt);
         true
     }
 

@@ -736,3 +736,24 @@ fn a_replica_whose_disk_is_lost_while_it_moves_away_does_not_stay_a_member() {
         .await;
     });
 }
+
+#[test]
+fn a_replica_is_resumed_less_and_less_often_under_a_quota() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_segments().await;
+        // The disk goes on reporting free space.
+        let fault = Fault::new(Operation::TakeSpace).error(ErrorKind::NoSpace);
+        world.disk(2).inject(fault.forever());
+        world.old(1).append([Record::new("new")]).await.unwrap();
+        let replica = || world.node(2).shards.get(2).unwrap();
+        let (mut last, mut count) = (replica(), 0);
+        for _ in 0..300 {
+            sleep(100).await;
+            let before = std::mem::replace(&mut last, replica());
+            count += u32::from(!Arc::ptr_eq(&before, &last));
+        }
+        assert!((2..=6).contains(&count), "it was resumed {count} times");
+        world.disk(2).clear_faults();
+        world.until_healthy().await;
+    });
+}
