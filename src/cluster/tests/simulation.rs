@@ -40,7 +40,7 @@ use crate::cluster::state::Session;
 use crate::cluster::tests::history::{Event, violations};
 use crate::cluster::timing::Timing;
 use crate::cluster::transport::{Inbox, Lane, Transport};
-use crate::cluster::types::{BrokerInfo, LEVEL, Types};
+use crate::cluster::types::{BrokerInfo, GROWTH_LEVEL, LEVEL, Types};
 use crate::cluster::{Cluster, MemoryNetwork};
 use crate::coordinator::{self, Commit, CommitEntry, CommitKind, Committed};
 use crate::disk::{Fault, Operation, SimDisk};
@@ -781,6 +781,23 @@ impl World {
         })
     }
 
+    /// Whether another broker knows of a shard that has or gets only two voters, this one included.
+    fn is_one_of_two(&self, number: u32) -> bool {
+        let is_needed = |brokers: &BTreeSet<u32>| brokers.len() < 3 && brokers.contains(&number);
+        let needs_vote = |shard: &Arc<Shard>| {
+            let members = shard.members();
+            let members = members.membership();
+            let broker = |node| members.get_node(node).unwrap().number;
+            let mut configs = members.get_joint_config().iter();
+            configs.any(|voters| is_needed(&voters.iter().map(broker).collect()))
+        };
+        (1..=self.count).filter(|it| *it != number).any(|other| {
+            let node = self.node(other);
+            let placement = node.context.metadata.placement();
+            placement.brokers.values().any(is_needed) || node.shards.all().iter().any(needs_vote)
+        })
+    }
+
     async fn disturb(&mut self) {
         self.net.0.lock().copy_delay = [0, 0, 200, 700][below(4) as usize];
         self.net.0.lock().yes_delay = [0, 0, 0, 700][below(4) as usize];
@@ -874,10 +891,17 @@ impl World {
             way => {
                 // Without this broker, the level of the cluster may rise.
                 self.deployment.upgrade(first);
-                if way == 12 {
-                    let other = self.servers.lock()[&(first % self.count + 1)].node.clone();
+                let other = self.node(first % self.count + 1);
+                // At earlier levels, a request that comes late would remove the successor too.
+                if way == 12 && other.context.metadata.placement().level >= GROWTH_LEVEL {
                     let _ = Types::timeout(Duration::from_secs(10), other.controller.remove(first))
                         .await;
+                }
+                drop(other);
+                // Meanwhile, an earlier removal may have left a shard with two replicas for a while.
+                let end = Types::now() + Duration::from_secs(120);
+                while self.is_one_of_two(first) && Types::now() < end {
+                    sleep(100).await;
                 }
                 let new = new_disk(self.starts);
                 self.net.0.lock().copies.remove(&first.to_string());
