@@ -284,10 +284,18 @@ impl Controller {
     /// needed its vote then, nothing could bring the majority back.
     pub(crate) async fn try_remove(&self, number: u32) -> Result<bool> {
         let metrics = self.shards.catalog().metrics();
-        let Some((node, _)) = known_nodes(&metrics).find(|(_, it)| it.number == number) else {
-            bail!(NotFound, "the cluster has no broker {number}");
-        };
-        self.try_remove_node(number, *node).await
+        // A broker has two nodes until its replacement is complete.
+        let nodes = known_nodes(&metrics).filter(|(_, it)| it.number == number);
+        let nodes: BTreeSet<u64> = nodes.map(|(node, _)| *node).collect();
+        let mut result = Err(error!(NotFound, "the cluster has no broker {number}"));
+        for node in nodes {
+            match self.try_remove_node(number, node).await {
+                Ok(true) => result = Ok(true),
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                unfinished => return unfinished,
+            }
+        }
+        result
     }
 
     /// Like [`Controller::try_remove`], for one particular node of the broker. A request that

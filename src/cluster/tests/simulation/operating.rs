@@ -278,3 +278,21 @@ fn a_move_does_not_make_a_shard_depend_on_a_dead_broker() {
         });
     }
 }
+
+#[test]
+fn a_broker_is_removed_with_a_successor_that_has_died_while_it_joined() {
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::with_orders().await;
+        world.stop(3).await;
+        sleep(4000).await;
+        let catalog = world.leader(CATALOG);
+        catalog.note_joining(42, world.options(3).member);
+        until("the successor is a member", || {
+            catalog.members().nodes().count() == 4
+        })
+        .await;
+        sleep(5000).await;
+        world.node(2).controller.remove(3).await.unwrap();
+        assert_eq!(world.node(1).shards.brokers(), [1, 2].into());
+    });
+}
