@@ -16,7 +16,9 @@ use crate::cluster::raft::state_machine::match_topics;
 use crate::cluster::replica_log::{PartitionKey, ReplicaLog};
 use crate::cluster::state::catalog::parse_settings;
 use crate::cluster::stored::{CatalogCopy, InShard, StoredReplica};
-use crate::coordinator::{Offsets, Status, TransactionState, Transactions};
+use crate::coordinator::{
+    Committed, CommittedOffset, Offsets, Status, TransactionState, Transactions,
+};
 use crate::disk::Directory;
 use crate::error::unless;
 use crate::group::replace_stored_offsets;
@@ -29,6 +31,7 @@ use crate::record::{
 use crate::replication::{CATALOG, Command};
 use crate::schedule::Maintenance;
 use crate::topic::{Topic, UNNAMED};
+use crate::topology::{Checkpoint, process_of_checkpoints};
 use crate::{Error, ErrorKind, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -208,6 +211,7 @@ fn recover(
 
     let mut offsets = committed_offsets(&catalog, &transactions);
     let rewound_offsets = logs.fit_offsets(&mut offsets)?;
+    logs.mark_purges_of_processes(&mut offsets)?;
     // Without a catalog, the offsets from before the cluster was founded are better than none.
     if catalog.state.is_some()
         && let Some(log) = broker.offsets_partition(!offsets.groups.is_empty())?
@@ -419,20 +423,82 @@ impl<'a> Logs<'a> {
                 }
                 // A lone broker has no leader epochs, and a new cluster counts them anew.
                 committed.leader_epoch = None;
-                // The commit has the counts of the shard. From now on, those of the log apply.
-                let purges = self.purges.get(&(committed.topic_id, partition.partition));
-                let purges = purges.copied().unwrap_or_default();
-                let has_missed = purges.affect(committed.revision.purges, offset);
-                committed.revision = log.read(end).revision_at(end);
-                if has_missed {
-                    committed.revision.purges = Revision::MISSED_PURGE;
-                }
+                let seen = committed.revision.purges;
+                committed.revision = self.translate(committed.topic_id, &log, seen, offset);
             }
         }
         offsets
             .groups
             .retain(|_, group| !group.partitions.is_empty());
         Ok(rewound)
+    }
+
+    /// The revision of `log` for a reader at `offset`, which has begun after `seen` purges of the
+    /// shard. From now on, the counts of the log apply.
+    fn translate(&self, topic_id: u128, log: &Partition, seen: u32, offset: u64) -> Revision {
+        let purges = self.purges.get(&(topic_id, log.id().partition));
+        let end = log.log_end_offset();
+        let mut revision = log.read(end).revision_at(end);
+        if purges.copied().unwrap_or_default().affect(seen, offset) {
+            revision.purges = Revision::MISSED_PURGE;
+        }
+        revision
+    }
+
+    /// Translates the counts of purges in the last checkpoints of all stream processes.
+    ///
+    /// The results go into the offsets of their groups. If the checkpoints were changed instead, a
+    /// second attempt to detach would translate them twice.
+    fn mark_purges_of_processes(&self, offsets: &mut Offsets) -> Result<()> {
+        for topic in self.topics.values() {
+            let Some(process) = process_of_checkpoints(topic.name()) else {
+                continue;
+            };
+            for task in 0..topic.partition_count() {
+                let last = Checkpoint::find_last(&Partition::local(topic.log(task)?));
+                // The process reports damaged checkpoints itself.
+                if let Some(last) = unless(ErrorKind::Corrupt, last)? {
+                    self.mark_purges_of_task(offsets, process, task, &last)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn mark_purges_of_task(
+        &self,
+        offsets: &mut Offsets,
+        process: &str,
+        task: u32,
+        last: &Checkpoint,
+    ) -> Result<()> {
+        for position in last.inputs.values() {
+            let input = self.topics.get(&position.topic_id);
+            let input = input.filter(|input| task < input.partition_count());
+            let (Some(input), Some(stored)) = (input, position.revision) else {
+                continue;
+            };
+            let log = input.partition(task)?;
+            let committed = offsets.get(process, log.id());
+            let metadata = committed.map_or("", |committed| &committed.offset.metadata);
+            // The directory may have been detached before, and the task has not run since.
+            let seen = last.marked_purges(metadata).unwrap_or(stored.purges);
+            let revision = self.translate(input.id(), &log, seen, position.offset());
+            // After a reset, the task does not use its count.
+            if revision.purges == seen || metadata == last.reset_mark() {
+                continue;
+            }
+            let offset = CommittedOffset::new(position.offset().min(log.log_end_offset()));
+            let committed = Committed {
+                topic_id: input.id(),
+                offset: offset.metadata(last.purges_mark(revision.purges)),
+                revision,
+                leader_epoch: None,
+            };
+            let group = offsets.groups.entry(process.into()).or_default();
+            group.partitions.insert(log.id().clone(), committed);
+        }
+        Ok(())
     }
 }
 

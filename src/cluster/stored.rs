@@ -23,6 +23,7 @@ use crate::receipt::Durability;
 use crate::replication::{CATALOG, Command, SHARD_COUNT_MAX};
 use crate::schedule::Maintenance;
 use crate::settings::TopicOptions;
+use crate::topology::process_of_checkpoints;
 use crate::{ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -184,9 +185,13 @@ impl CatalogCopy {
     /// Adds the purges of the data shards in the directory `~cluster`. Call this after the
     /// partitions were copied, so that it covers all tombstones that the copies lack.
     pub(crate) fn read_purges(&mut self, directory: &dyn Directory) -> Result<()> {
-        let has_groups = |it: &State| !it.catalog.coordinator.lock().offsets().groups.is_empty();
-        if !self.state.as_ref().is_some_and(has_groups) {
-            // Only committed offsets need the counts, and replaying the journals takes some time.
+        let has_positions = |State { catalog, .. }: &State| {
+            let mut topics = catalog.topics.values();
+            !catalog.coordinator.lock().offsets().groups.is_empty()
+                || topics.any(|topic| process_of_checkpoints(&topic.name).is_some())
+        };
+        if !self.state.as_ref().is_some_and(has_positions) {
+            // Only groups and processes need the counts, and replaying the journals takes time.
             return Ok(());
         }
         for shard in &self.shards {

@@ -647,7 +647,8 @@ impl<S> Task<S> {
     }
 }
 
-/// Where a task begins in an input, and whether that is an offset that the user has set.
+/// Where a task begins in an input, and whether its committed offset has changed that. Then the
+/// task has to store a checkpoint before it commits again.
 fn start_position(
     input: &InputTopic,
     log: &Partition,
@@ -671,11 +672,16 @@ fn start_position(
         );
     }
     let mut position = known.clone();
-    match &input.committed {
-        Some(committed) if *committed.metadata == *last.reset_mark() => {
-            position.reset(committed.offset, log);
-            Ok((position, true))
-        }
-        _ => Ok((position, false)),
+    let Some(committed) = &input.committed else {
+        return Ok((position, false));
+    };
+    if *committed.metadata == *last.reset_mark() {
+        position.reset(committed.offset, log);
+        return Ok((position, true));
     }
+    let purges = last.marked_purges(&committed.metadata);
+    if let (Some(revision), Some(purges)) = (&mut position.revision, purges) {
+        revision.purges = purges;
+    }
+    Ok((position, purges.is_some()))
 }

@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 /// The header that marks a [`Checkpoint`] in its log. Its value is [`VERSION`].
 pub(crate) const CHECKPOINT_HEADER: &str = "annals.checkpoint";
 pub(crate) const VERSION: &str = "1";
+/// See [`Checkpoint::marked_purges`].
+const PURGES_MARK: &str = "annals.purges";
 
 /// A place in the order in which a process does its work.
 ///
@@ -178,6 +180,21 @@ impl Checkpoint {
     /// It names this checkpoint, so the request is void as soon as the task has stored another one.
     pub(crate) fn reset_mark(&self) -> String {
         format!("annals.reset {}", self.end)
+    }
+
+    /// The metadata of a committed offset that replaces the count of purges in the task's position.
+    ///
+    /// The logs of a detached directory count their purges differently than their cluster did. Like
+    /// [`Checkpoint::reset_mark`], this holds only until the task has stored another checkpoint.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn purges_mark(&self, count: u32) -> String {
+        format!("{PURGES_MARK} {} {count}", self.end)
+    }
+
+    /// The count of purges in `metadata`, if that is a mark for this checkpoint.
+    pub(crate) fn marked_purges(&self, metadata: &str) -> Option<u32> {
+        let prefix = format!("{PURGES_MARK} {} ", self.end);
+        metadata.strip_prefix(&prefix)?.parse().ok()
     }
 
     /// Finds the last checkpoint of a task. Any records after it belong to an unfinished

@@ -497,3 +497,84 @@ fn after_detaching_exactly_the_groups_that_have_missed_tombstones_are_told() {
         }
     });
 }
+
+/// The processes cannot run in the simulation, so they get their checkpoints before it.
+#[test]
+fn after_detaching_exactly_the_processes_that_have_missed_tombstones_are_told() {
+    let run = |broker: &Broker, name: &str| -> Result<()> {
+        let ignore = |_: &mut (), _: &crate::RecordRef<'_>, _: &mut crate::streams::Output<'_>| {};
+        let mut process = broker.process(name).from(["prices"]).build(ignore)?;
+        while process.poll(Duration::ZERO)? > 0 {}
+        process.close()
+    };
+    let options = || BrokerOptions::new().maintenance(Maintenance::Manual);
+    let founder = SimDisk::new(6);
+    let clock = Clock::manual(Timestamp::from_millis(0));
+    let alone = options().clock(clock).seed(6);
+    let alone = alone.open_in(founder.root()).unwrap();
+    let compacted = TopicOptions::new()
+        .segment_bytes_max(4 << 10)
+        .compaction(Compaction::ByKey(Duration::from_secs(1)));
+    let prices = alone.create_topic("prices", compacted).unwrap();
+    let append = |record| {
+        prices
+            .partition(0)
+            .unwrap()
+            .append([record])
+            .wait()
+            .unwrap()
+    };
+    append(Record::new("1").key("apple"));
+    run(&alone, "early").unwrap();
+    append(Record::tombstone().key("apple"));
+    (0..20).for_each(|_| _ = append(Record::new(&[7; 400]).key("pear")));
+    run(&alone, "late").unwrap();
+    alone.close().unwrap();
+
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::new(3, STORM, 0).await;
+        for number in 1..=3 {
+            world.stop(number).await;
+        }
+        for (number, disk) in (1..).zip([founder, new_disk(7), new_disk(8)]) {
+            world.start(number, disk).await;
+        }
+        sleep(12_000).await;
+        let prices = world.broker(1).topic("prices").unwrap();
+        let log = prices.open_partition(0).unwrap();
+        // The first round purges the tombstone. The second one merges its file with later ones.
+        for count in [3, 20] {
+            for _ in 0..count {
+                let record = Record::new(&[7; 400]).key("pear");
+                log.append([record]).await.unwrap();
+            }
+            for _ in 0..3 {
+                (1..=3).for_each(|number| world.compact(number));
+                sleep(6000).await;
+            }
+            let leader = world.leader(prices.shard_of(0));
+            let purged_to = leader.machine.purges_of((prices.id(), 0)).end;
+            assert!(
+                (2..=22).contains(&purged_to),
+                "it must lie between the processes"
+            );
+        }
+        world.restart(&[2], |_| new_disk(2)).await;
+        world.entered(2).await.unwrap();
+
+        let (copied, backup) = (world.stop(2).await, SimDisk::new(7));
+        let viewer = options().open_read_only_in(copied.root()).unwrap();
+        viewer.backup_in(backup.root()).unwrap();
+        drop(viewer);
+        for disk in [world.stop(1).await, copied, backup] {
+            Cluster::detach_in(disk.root(), &[]).unwrap();
+            let alone = options().open_in(disk.root()).unwrap();
+            run(&alone, "late").unwrap();
+            // The second run begins at a checkpoint of the first one.
+            for _ in 0..2 {
+                let error = run(&alone, "early").unwrap_err();
+                assert_says(&error, ErrorKind::OutOfRange, "tombstones");
+            }
+        }
+    });
+}
