@@ -550,6 +550,7 @@ fn end_after_a_panic(act: impl FnOnce()) {
 /// Appends some records at a time, and waits for them. At the end, the last ones have to be stored.
 fn write(log: &Partition, client: u32, is_over: &AtomicBool) {
     let (mut random, mut value) = (Rng::new(), u64::from(client) << 32);
+    let mut has_failed = false;
     loop {
         let (is_last, started) = (is_over.load(Ordering::Relaxed), Instant::now());
         let mut are_stored = true;
@@ -584,7 +585,13 @@ fn write(log: &Partition, client: u32, is_over: &AtomicBool) {
                 }
             }
         }
+        has_failed |= !are_stored;
         if is_last && are_stored {
+            // Closing the broker would report the records that a long outage has failed, unless a
+            // flush has done so.
+            if let Err(error) = log.flush().wait() {
+                assert!(has_failed, "{error:?}");
+            }
             return;
         }
         thread::sleep(Duration::from_millis(random.u64(..10)));
