@@ -211,7 +211,13 @@ fn idle_connections_neither_pile_up_nor_lock_others_out() {
         stream.set_nonblocking(true).unwrap();
         (stream.read(&mut [0])).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     };
-    assert_eq!(idle.iter().filter(|stream| is_open(stream)).count(), 63);
+    let open_count = || idle.iter().filter(|stream| is_open(stream)).count();
+    // The response may arrive before the last connection is seen to be closed.
+    let began = Instant::now();
+    while open_count() > 63 && began.elapsed() < TIMEOUT {
+        sleep(SHORT / 10);
+    }
+    assert_eq!(open_count(), 63);
 }
 
 #[test]
