@@ -496,7 +496,10 @@ fn broker() {
         variable("ANNALS_TEST_BROKER").parse().unwrap(),
         variable("ANNALS_TEST_LIFE").parse().unwrap(),
     );
-    let cluster = Cluster::tcp(number, address(number)).peers((1..=BROKERS).map(address));
+    // Several long faults may follow each other. The test limits the time after the last one.
+    let cluster = Cluster::tcp(number, address(number))
+        .peers((1..=BROKERS).map(address))
+        .open_timeout(10 * PATIENCE);
     let broker = Broker::options()
         .cluster(cluster)
         .open(variable("ANNALS_TEST_DIRECTORY"))
