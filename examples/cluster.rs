@@ -34,10 +34,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .map(|opened| opened.expect("no panic"))
         .collect::<Result<Vec<_>, _>>()?;
 
-    // In a new cluster, the replicas take a moment to spread from the founder.
-    while brokers[0].0.describe()?.tolerated_failures() == 0 {
-        thread::sleep(Duration::from_millis(50));
-    }
     let leader = brokers[0]
         .0
         .describe()?

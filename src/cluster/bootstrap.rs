@@ -1,13 +1,16 @@
 //! Founds or joins a cluster, and checks at each start that the directory belongs to it.
 
 use crate::broker::Broker;
+use crate::cluster::balance::REPLICATION_FACTOR;
 use crate::cluster::codec::Wire;
 use crate::cluster::context::Context;
+use crate::cluster::description::ShardDescription;
 use crate::cluster::message::{Greeting, Request};
 use crate::cluster::raft::hard_state::{HardState, HardStateFile};
 use crate::cluster::raft::state_machine::initial_state;
 use crate::cluster::shard::Shard;
 use crate::cluster::shards::Shards;
+use crate::cluster::status::Statuses;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{ClusterId, Types, ensure_level};
 use crate::disk::Directory;
@@ -16,8 +19,9 @@ use crate::replication::CATALOG;
 use crate::{Error, ErrorKind, Result};
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The pause between two attempts of a new broker to find or join a cluster.
@@ -29,6 +33,8 @@ pub(crate) struct Bootstrap {
     shards: Arc<Shards>,
     /// What keeps this broker from being a member, as long as it is none.
     obstacle: Mutex<String>,
+    /// See [`Greeting::is_founding`].
+    is_founding: AtomicBool,
 }
 
 impl Bootstrap {
@@ -37,6 +43,7 @@ impl Bootstrap {
             context,
             shards,
             obstacle: Mutex::new("it is greeting its peers".to_owned()),
+            is_founding: AtomicBool::new(false),
         }
     }
 
@@ -128,8 +135,15 @@ impl Bootstrap {
                 .map(|(address, greeting)| (address, greeting.ok()))
                 .collect();
             let broker = self.context.options.member.number;
-            match next_step(&self.greeting().await, &greetings) {
+            let own = self.greeting().await;
+            match next_step(&own, &greetings) {
                 Step::Found => {
+                    let peers = greetings.values().flatten().map(|peer| peer.number);
+                    let count = peers.collect::<BTreeSet<_>>().len() + 1;
+                    // Copying the topics of a lone broker can take hours, so it serves meanwhile.
+                    let is_founding = count >= REPLICATION_FACTOR && !own.has_topics;
+                    self.is_founding.store(is_founding, Ordering::Relaxed);
+
                     if self.context.rpc.cluster().is_none() {
                         let cluster =
                             ClusterId(self.context.broker.upgrade()?.fork_random().u128(..));
@@ -144,6 +158,8 @@ impl Bootstrap {
                 Step::Join(address, cluster) => {
                     if let Some(greeting) = &greetings[&address] {
                         ensure_level(greeting.cluster_level, self.context.options.member.level)?;
+                        self.is_founding
+                            .store(greeting.is_founding, Ordering::Relaxed);
                     }
                     if self.context.rpc.cluster().is_none() {
                         self.adopt_cluster(cluster).await?;
@@ -195,6 +211,25 @@ impl Bootstrap {
         Ok(())
     }
 
+    /// Lets the first brokers of a cluster wait until any one of them may fail. Each shard begins
+    /// on the founder alone, where an acknowledged record would have no second copy.
+    pub(crate) async fn finish_founding(&self, statuses: &Statuses) -> Result<()> {
+        let is_replicated = |shard: &ShardDescription| {
+            let voters = shard.replicas.iter().filter(|replica| replica.has_vote);
+            !shard.is_moving && voters.count() >= REPLICATION_FACTOR
+        };
+        while self.is_founding() && !statuses.describe_now().all_shards().all(is_replicated) {
+            self.context.pause_before_retry().await;
+            self.shards.ensure_recoverable()?;
+        }
+        self.is_founding.store(false, Ordering::Relaxed);
+        Ok(())
+    }
+
+    pub(crate) fn is_founding(&self) -> bool {
+        self.is_founding.load(Ordering::Relaxed)
+    }
+
     pub(crate) async fn greeting(&self) -> Greeting {
         let catalog = self.shards.catalog();
         // Topics without an applied entry date from the time when this broker worked alone. With an
@@ -212,6 +247,7 @@ impl Bootstrap {
             cluster_name: self.context.options.cluster_name.clone(),
             has_topics,
             cluster_level: self.context.metadata.placement().level,
+            is_founding: self.is_founding(),
         }
     }
 
@@ -350,6 +386,7 @@ mod tests {
             cluster_name: None,
             has_topics,
             cluster_level: is_member.into(),
+            is_founding: false,
         }
     }
 

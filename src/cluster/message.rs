@@ -177,6 +177,10 @@ pub(crate) struct Greeting {
     pub(crate) has_topics: bool,
     /// The level of the cluster that the broker is a member of, or 0.
     pub(crate) cluster_level: u32,
+    /// Whether the broker is one of the first of its cluster, and waits until the shards have all
+    /// their replicas.
+    #[serde(default)]
+    pub(crate) is_founding: bool,
 }
 
 /// What a broker tells the other brokers of its cluster about itself.

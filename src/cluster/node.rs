@@ -219,7 +219,9 @@ impl Node {
             self.context.spawn(task);
         }
         self.context.spawn(self.repairs.clone().scan_always());
+        self.bootstrap.finish_founding(&self.statuses).await?;
         self.has_entered.store(true, Ordering::Release);
+
         self.statuses.publish();
         Ok(())
     }
@@ -304,6 +306,15 @@ impl Node {
             return None;
         }
         let shards: Vec<_> = self.replicas.unready_shards().collect();
+        if shards.is_empty() && self.bootstrap.is_founding() {
+            let mut causes = cluster.link_problems();
+            causes.insert(
+                0,
+                "the shards of a new cluster need three replicas".to_owned(),
+            );
+            return Some(causes.join("; "));
+        }
+
         Some(format!(
             "its replicas of the shards {shards:?} are catching up"
         ))

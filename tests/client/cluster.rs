@@ -8,12 +8,8 @@ use std::collections::BTreeSet;
 fn start(network: &MemoryNetwork, number: u32, disk: &SimDisk) -> Served {
     let name = number.to_string();
     let cluster = Cluster::new(number, name.clone(), network.transport(&name));
-    let cluster = cluster.peers(["1", "2", "3"]);
-    let options = Broker::options().cluster(cluster.clone());
+    let options = Broker::options().cluster(cluster.peers(["1", "2", "3"]));
     let broker = options.open_in(disk.root()).unwrap();
-    wait_until("another broker may stop", || {
-        cluster.describe().unwrap().tolerated_failures() == 1
-    });
     let server = KafkaServer::bind(&broker, "127.0.0.1:0").unwrap();
     Served { broker, server }
 }

@@ -207,8 +207,6 @@ struct Brokers {
     faults: Vec<String>,
     /// How long writes have waited for another leader.
     pauses: Vec<Duration>,
-    /// Whether each shard has got three voters. The first brokers may open before that.
-    is_founded: bool,
 }
 
 impl Brokers {
@@ -220,7 +218,6 @@ impl Brokers {
             heard: Arc::default(),
             faults: Vec::new(),
             pauses: Vec::new(),
-            is_founded: false,
         };
         (1..=BROKERS).for_each(|number| brokers.open(number));
         brokers
@@ -313,13 +310,6 @@ impl Brokers {
             heard.open.contains(&life)
         });
         self.wait_for_writes(Instant::now());
-        let started = Instant::now();
-        while !self.is_founded {
-            thread::sleep(Duration::from_millis(50));
-            let cluster = Remote::connect(address(1), None).and_then(|it| it.describe());
-            assert!(started.elapsed() < PATIENCE, "{cluster:#?}");
-            self.is_founded = cluster.is_ok_and(|it| it.tolerated_failures() == 1);
-        }
     }
 
     /// One round.

@@ -97,11 +97,10 @@ pub(crate) fn open_all(network: &MemoryNetwork, disks: [SimDisk; 3]) -> Vec<Serv
 pub(crate) fn three() -> (MemoryNetwork, Vec<Server>) {
     let network = MemoryNetwork::new();
     let servers = open_all(&network, [1, 2, 3].map(SimDisk::new));
-    wait_for_votes(&servers[0]);
     (network, servers)
 }
 
-/// Waits until each shard has three voters. A new broker may open before it is given replicas.
+/// Waits until each shard has three voters. A founder with topics opens before that.
 fn wait_for_votes(server: &Server) {
     wait_for("vote", || {
         let cluster = server.cluster.describe().unwrap();

@@ -74,7 +74,7 @@ struct Three {
 impl Three {
     /// The brokers have the numbers 1 to 3. The first `server_count` of them run a server.
     ///
-    /// This returns when any one broker may fail, and all know the topic and each other's servers.
+    /// This returns when all know the topic and each other's servers.
     fn start(server_count: usize) -> Self {
         let (network, faults) = (MemoryNetwork::new(), Arc::<Faults>::default());
         let disks = [1, 2, 3].map(SimDisk::new);
@@ -84,10 +84,7 @@ impl Three {
             let threads = [0, 1, 2].map(|at| scope.spawn(move || open(&clusters[at], &disks[at])));
             Vec::from(threads.map(|thread| thread.join().unwrap()))
         });
-        wait_for("three replicas of each shard", || {
-            let tolerated_failures = clusters[0].describe().unwrap().tolerated_failures();
-            (tolerated_failures == 1).then_some(())
-        });
+
         let bind = |broker| KafkaServer::bind(broker, "127.0.0.1:0").unwrap();
         let servers = brokers.iter().take(server_count).map(bind).collect();
         let three = Self {

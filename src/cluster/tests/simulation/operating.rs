@@ -296,3 +296,25 @@ fn a_broker_is_removed_with_a_successor_that_has_died_while_it_joined() {
         assert_eq!(world.node(1).shards.brokers(), [1, 2].into());
     });
 }
+
+#[test]
+fn a_new_cluster_opens_only_when_the_founder_may_be_lost() {
+    for first_open in 1..=3 {
+        Runtime::with_seed(first_open.into()).block_on(async {
+            let mut world = World::new(3, STORM, 0).await;
+            world.entered(first_open).await.unwrap();
+            let context = world.node(first_open).context.clone();
+            context.submit(create("orders", ORDERS)).await.unwrap();
+            let append = |number| {
+                let orders = world.broker(number).topic("orders").unwrap();
+                orders.partition(0).unwrap().append([Record::new("42")])
+            };
+            append(first_open).await.unwrap();
+            world.restart(&[1], |_| SimDisk::new(9)).await;
+            world.entered(1).await.unwrap();
+            let orders = world.broker(1).topic("orders").unwrap();
+            let stored = orders.partition(0).unwrap().append([Record::new("43")]);
+            assert_eq!(stored.await.unwrap().offset(), 1);
+        });
+    }
+}
