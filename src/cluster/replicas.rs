@@ -545,6 +545,10 @@ impl Replicas {
         if was_ready || must_wake_readers {
             self.for_open_logs(number, |log| log.bounds.wake_all());
         }
+        if shard.ensure_running().is_ok() {
+            // It stops only because the catalog has, so its last recovery was not in vain.
+            self.attempts.lock().remove(&number);
+        }
         if shard.metrics().running_state.is_ok() {
             // It may lead, and could not apply the next entry if the catalog has stopped.
             self.context.spawn(async move { shard.stop(&error).await });
