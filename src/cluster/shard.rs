@@ -671,6 +671,8 @@ impl Shard {
                 continue;
             }
             match members.get_node(&node) {
+                // The level has risen since the node greeted the cluster. Its next greeting fails.
+                None if self.number == CATALOG && member.level < self.next_level().await => {}
                 None => drop(
                     self.raft
                         .add_learner(node, member, false)
@@ -760,6 +762,14 @@ impl Shard {
                 .map_err(fatal)?;
         }
         Ok(())
+    }
+
+    /// The level that the cluster has when this replica of the catalog has applied all its entries.
+    async fn next_level(&self) -> u32 {
+        let applied = self.machine.with_state(|state| state.catalog.level).await;
+        let members = self.members();
+        let supported = members.nodes().map(|(_, member)| member.level).min();
+        applied.max(supported.unwrap_or(0))
     }
 
     /// Gives the vote of a follower to one of the `ready` learners, if the voters share racks less

@@ -46,6 +46,10 @@ fn the_level_rises_with_the_last_broker_and_never_falls() {
 
         // A new broker is refused before it becomes a member.
         world.assert_too_old(4, SimDisk::new(4)).await;
+        // So is one that has greeted the cluster just before the level rose.
+        let late = world.options(4).member;
+        world.leader(CATALOG).note_joining(42, late);
+        sleep(1000).await;
         assert_eq!(world.node(1).shards.brokers().len(), 3);
 
         // A member finds the level in its checkpoint or in its journal.
