@@ -57,7 +57,7 @@ use crate::topic::name::NewNames;
 use crate::topic::{PartitionSource, Topic, UNNAMED, check_name, deletion};
 use crate::topology::Topology;
 use crate::wait::Watermark;
-use crate::{Error, ErrorKind, Result};
+use crate::{Cause, Error, ErrorKind, Result};
 use backend::Local;
 use fastrand::Rng;
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -382,13 +382,11 @@ fn refuse_others(directory: &dyn Directory) -> Result<()> {
     let has_file = |name: &str| {
         names.iter().any(|other| other == name) && directory.open_directory(name).is_err()
     };
-    let path = directory.path().display();
     if has_file(UNFINISHED_BACKUP) {
-        bail!(
-            Corrupt,
-            "{path} is a backup that was not finished: repeat the backup, or use another one"
-        );
+        let path = directory.path().to_owned();
+        return Err(Cause::UnfinishedBackup { path }.into());
     }
+    let path = directory.path().display();
     if has_file("topic") {
         bail!(
             InvalidInput,
@@ -1393,11 +1391,11 @@ impl Broker {
     #[doc(alias = "deleteGroups")]
     pub fn delete_group(&self, name: &str) -> Result<()> {
         if self.is_process(name)? {
-            bail!(
-                InUse,
-                "the group {name} belongs to a process, which would go on at its checkpoints. To \
-                 delete both, call `delete_process`"
+            let harm = format!(
+                "the group {name} belongs to a process, which would go on at its checkpoints"
             );
+            let remedy = "To delete both, call `delete_process`";
+            return Err(Cause::Safeguard { harm, remedy }.into());
         }
         self.forget_group(name)
     }

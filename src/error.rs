@@ -3,7 +3,9 @@
 use std::any::Any;
 use std::fmt;
 use std::io;
+use std::ops::Deref;
 use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 /// The result of all calls that can fail.
@@ -22,6 +24,8 @@ pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// The error of all calls that can fail.
 ///
 /// [`Error::kind`] says what the caller can do about it. The message says what happened and where.
+/// Where one kind has several remedies, [`Error::cause`] tells them apart. Messages change between
+/// versions, so a program should not search them.
 ///
 /// The message is complete: it includes the text of the cause, so printing the error is enough.
 /// [`source`](std::error::Error::source) returns the original cause for a program to inspect, such
@@ -34,23 +38,37 @@ pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// assert_eq!(error.kind(), ErrorKind::NotFound);
 /// assert_eq!(error.to_string(), "there is no topic orders");
 #[doc = example!(end)]
-#[derive(Clone)]
+#[derive(Clone, thiserror::Error)]
+#[error(transparent)]
 pub struct Error(Arc<Inner>);
 
 // An error never changes, so a panic cannot leave it half changed.
 impl UnwindSafe for Error {}
 impl RefUnwindSafe for Error {}
 
-#[derive(Clone)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
 struct Inner {
     kind: ErrorKind,
     reason: Option<Reason>,
+    cause: Option<Cause>,
     message: String,
-    source: Option<Arc<dyn std::error::Error + Send + Sync>>,
-    /// The name of a damaged file, and the position in it.
-    damaged_at: Option<(String, u64)>,
+    source: Option<Source>,
     /// What the error is about, in a type of a higher module: see [`Error::record`].
     attachment: Option<Arc<dyn Any + Send + Sync>>,
+}
+
+/// An error that clones share. Unlike an `Arc`, this is not an error itself, so `source` returns
+/// the original, which callers can downcast.
+#[derive(Clone, Debug)]
+struct Source(Arc<dyn std::error::Error + Send + Sync>);
+
+impl Deref for Source {
+    type Target = dyn std::error::Error + Send + Sync;
+
+    fn deref(&self) -> &Self::Target {
+        &*self.0
+    }
 }
 
 impl Inner {
@@ -58,9 +76,9 @@ impl Inner {
         Self {
             kind,
             reason: None,
+            cause: None,
             message,
             source: None,
-            damaged_at: None,
             attachment: None,
         }
     }
@@ -70,7 +88,148 @@ impl Inner {
     }
 }
 
+/// A failure that has a remedy of its own, beyond what its [`ErrorKind`] says.
+///
+/// Only the process in which the failure has happened knows the cause. Other brokers and clients
+/// get the kind and the message.
+///
+#[doc = example!(broker)]
+/// let error = broker.delete_topic("__annals.processes").unwrap_err();
+/// assert!(matches!(error.cause(), Some(Cause::InternalTopic { .. })));
+#[doc = example!(end)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Cause {
+    /// `InUse`: the change would break a stream process or a compacted topic.
+    #[error("{harm}. {remedy}")]
+    Safeguard {
+        /// What the change would break.
+        harm: String,
+        /// A sentence that names the method which makes the change all the same.
+        remedy: &'static str,
+    },
+    /// `InvalidInput`: annals keeps its own data in topics with such a name.
+    #[error(
+        "the topic {topic} cannot be changed: names that begin with `__annals.` belong to annals, \
+         for transactions and processes"
+    )]
+    InternalTopic {
+        /// The name of the topic.
+        topic: String,
+    },
+    /// `Corrupt`: a file of a partition or of the journal is damaged.
+    #[error("{message}")]
+    DamagedFile {
+        /// The name of the file in its directory.
+        file: String,
+        /// Where the damage begins in the file, in bytes.
+        position: u64,
+        /// What was expected, what was found, and where.
+        message: String,
+    },
+    /// `Corrupt`: the file with the settings of a topic is damaged or missing.
+    #[error("{path}: the file is damaged or missing, so the settings of the topic are unknown")]
+    DamagedSettings {
+        /// The path of the file.
+        path: PathBuf,
+    },
+    /// `Corrupt`: the directory is a backup that was interrupted.
+    #[error("{path} is a backup that was not finished: repeat the backup, or use another one")]
+    UnfinishedBackup {
+        /// The directory of the backup.
+        path: PathBuf,
+    },
+    /// `ReadOnly`: a writer has to recover the partition before it can be read.
+    #[error(
+        "after a power cut, only the journal has the last records of this partition: open {path} \
+         for writing once, which puts them back"
+    )]
+    NeedsRecovery {
+        /// The directory of the broker.
+        path: PathBuf,
+    },
+    /// `InvalidInput`: a broker of a cluster was opened without its cluster.
+    #[error(
+        "{path} belongs to a broker of a cluster: open it with `BrokerOptions::cluster`. To \
+         restore a backup, or to go on without the other brokers, detach it first with `annals \
+         cluster detach` or `Cluster::detach`"
+    )]
+    OpenedWithoutCluster {
+        /// The directory of the broker.
+        path: PathBuf,
+    },
+    /// `Unavailable`: the directory that is read has no replica of the partition.
+    #[error(
+        "this directory belongs to a broker of a cluster, and only other brokers have the records \
+         of {topic}-{partition}"
+    )]
+    OnOtherBrokers {
+        /// The name of the topic.
+        topic: String,
+        /// The number of the partition.
+        partition: u32,
+    },
+    /// `Unsupported`: the groups of a cluster cannot be read from a directory.
+    #[error("{path} belongs to a broker of a cluster, and only a running broker knows the groups")]
+    GroupsOfCluster {
+        /// The directory of the broker.
+        path: PathBuf,
+    },
+    /// `Unsupported`: annals was built without the feature `cluster`.
+    #[error("{path} belongs to a broker of a cluster, so its backup needs the feature `cluster`")]
+    NeedsClusterFeature {
+        /// The directory of the broker.
+        path: PathBuf,
+    },
+    /// `Unsupported`: a connected broker is too old for a request.
+    #[error(
+        "{address} lacks version {version} of {request}: it needs annals, or Kafka 4.0 or later"
+    )]
+    OldBroker {
+        /// The address of the broker.
+        address: String,
+        /// The name of the request in Kafka's protocol.
+        request: &'static str,
+        /// The version that annals sends.
+        version: i16,
+    },
+    /// A broker of a cluster cannot listen. The system's error decides the kind.
+    #[error("listening at {address}")]
+    CannotListen {
+        /// The address at which it should listen.
+        address: String,
+    },
+}
+
+impl From<Cause> for Error {
+    #[cold]
+    fn from(cause: Cause) -> Self {
+        use Cause::*;
+        let kind = match cause {
+            Safeguard { .. } => ErrorKind::InUse,
+            InternalTopic { .. } | OpenedWithoutCluster { .. } => ErrorKind::InvalidInput,
+            DamagedFile { .. } | DamagedSettings { .. } | UnfinishedBackup { .. } => {
+                ErrorKind::Corrupt
+            }
+            NeedsRecovery { .. } => ErrorKind::ReadOnly,
+            OnOtherBrokers { .. } => ErrorKind::Unavailable,
+            GroupsOfCluster { .. } | NeedsClusterFeature { .. } | OldBroker { .. } => {
+                ErrorKind::Unsupported
+            }
+            CannotListen { .. } => ErrorKind::Io,
+        };
+        let inner = Inner::new(kind, cause.to_string());
+        Inner {
+            cause: Some(cause),
+            ..inner
+        }
+        .share()
+    }
+}
+
 /// Why a call has failed, where Kafka's protocol tells more cases apart than [`ErrorKind`] does.
+///
+/// Unlike a [`Cause`], a reason reaches other brokers and clients, as a code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) enum Reason {
     // Topics.
@@ -253,30 +412,40 @@ impl Error {
         let source = source.into();
         let inner = Inner::new(kind, format!("{message}: {source}"));
         Inner {
-            source: Some(source.into()),
+            source: Some(Source(source.into())),
             ..inner
         }
         .share()
     }
 
-    /// The same failure with another kind and message. The source stays, and so does the reason if
-    /// the kind is the same.
+    /// The same failure with another kind and message. The source stays, and so do the reason and
+    /// the cause if the kind is the same.
     pub(crate) fn restate(&self, kind: ErrorKind, message: impl Into<String>) -> Self {
-        Inner {
-            reason: self.0.reason.filter(|_| kind == self.0.kind),
-            source: self.0.source.clone(),
-            ..Inner::new(kind, message.into())
+        let mut inner = Inner::new(kind, message.into());
+        inner.source = self.0.source.clone();
+        if kind == self.0.kind {
+            inner.reason = self.0.reason;
+            inner.cause = self.0.cause.clone();
         }
-        .share()
+        inner.share()
     }
 
     /// An error about the bytes at a position of a file.
     pub(crate) fn damaged(message: String, file: String, position: u64) -> Self {
-        Inner {
-            damaged_at: Some((file, position)),
-            ..Inner::new(ErrorKind::Corrupt, message)
-        }
-        .share()
+        Self::from(Cause::DamagedFile {
+            file,
+            position,
+            message,
+        })
+    }
+
+    /// Adds a cause, and puts its text in front of the message. The kind stays.
+    #[allow(dead_code, reason = "only a cluster uses it")]
+    #[must_use]
+    pub(crate) fn during(self, cause: Cause) -> Self {
+        let mut error = self.at(&cause);
+        Arc::make_mut(&mut error.0).cause = Some(cause);
+        error
     }
 
     /// Adds the exact reason, for callers to whom the kind says too little.
@@ -289,10 +458,6 @@ impl Error {
     #[allow(dead_code, reason = "only servers use it")]
     pub(crate) fn reason(&self) -> Option<Reason> {
         self.0.reason
-    }
-
-    pub(crate) fn damaged_at(&self) -> Option<(String, u64)> {
-        self.0.damaged_at.clone()
     }
 
     pub(crate) fn attach(mut self, attachment: impl Any + Send + Sync) -> Self {
@@ -320,6 +485,13 @@ impl Error {
         self.0.kind
     }
 
+    /// What exactly has failed, if that has another remedy than its [kind](Self::kind).
+    ///
+    /// See [`Cause`] for an example.
+    pub fn cause(&self) -> Option<&Cause> {
+        self.0.cause.as_ref()
+    }
+
     /// The system's error number, if a system call has caused this error.
     ///
     #[doc = example!(path)]
@@ -334,6 +506,11 @@ impl Error {
     /// Whether one of the two errors is a clone of the other.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    /// Whether a second attempt has failed in exactly the way of an `earlier` one.
+    pub(crate) fn repeats(&self, earlier: &Self) -> bool {
+        self.0.kind == earlier.0.kind && self.0.message == earlier.0.message
     }
 
     /// Whether a retry will fail too, until the file is repaired or its permissions are changed.
@@ -376,18 +553,6 @@ pub(crate) fn unless<T>(kind: ErrorKind, result: Result<T>) -> Result<Option<T>>
     match result {
         Err(error) if error.kind() == kind => Ok(None),
         result => result.map(Some),
-    }
-}
-
-impl fmt::Display for Error {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.0.message)
-    }
-}
-
-impl std::error::Error for Error {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(self.0.source.as_deref()?)
     }
 }
 
@@ -438,7 +603,7 @@ impl From<io::Error> for Error {
             };
             let inner = Inner::new(kind, source.to_string());
             Inner {
-                source: Some(Arc::new(source)),
+                source: Some(Source(Arc::new(source))),
                 ..inner
             }
             .share()

@@ -203,12 +203,12 @@ pub use broker::{Broker, BrokerOptions};
 pub use clock::Clock;
 pub use consumer::{Consumer, ConsumerOptions, Delivery, Rebalance, RecordStream, Reset, StartAt};
 pub use coordinator::CommittedOffset;
-pub use error::{Error, ErrorKind, Result};
+pub use error::{Cause, Error, ErrorKind, Result};
 pub use group::{Assignor, GroupDescription, GroupPartition, GroupState, MemberDescription};
 pub use health::{Activity, Failure, Health, SyncTimes};
 pub use log::RecoveryReport;
 pub use partition::Reader;
-pub use partition::{Partition, PartitionOptions, PartitionStats};
+pub use partition::{Partition, PartitionOptions, PartitionStats, Segment};
 pub use producer::{Partitioner, Producer, ProducerOptions};
 pub use receipt::{Durability, Receipt, Stored};
 pub use record::{

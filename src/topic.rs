@@ -28,7 +28,7 @@ use crate::partition::{Partition, Route};
 use crate::record::TopicPartition;
 use crate::replication::ShardMap;
 use crate::settings::{TopicDefinition, TopicOptions};
-use crate::{Error, ErrorKind, Result};
+use crate::{Cause, Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -705,7 +705,7 @@ pub(crate) fn read(
     };
     let definition = match read_file(&*directory) {
         Err(error) if error.kind() == ErrorKind::NotFound && lacks_file(directory.names()?) => {
-            bail!(Corrupt, "topic {name} is damaged: {error}");
+            return Err(damaged_settings(&*directory));
         }
         settings => settings?,
     };
@@ -716,8 +716,15 @@ fn read_file(directory: &dyn Directory) -> Result<TopicDefinition> {
     let file = directory.open_read_only(FILE)?;
     let mut text = vec![0; file.len()?.min(FILE_LEN_MAX) as usize];
     let len = file.read_at(&mut text, 0)?;
-    TopicDefinition::parse(&text[..len])
-        .map_err(|error| error.at(directory.path().join(FILE).display()))
+    TopicDefinition::parse(&text[..len]).map_err(|error| match error.kind() {
+        ErrorKind::Corrupt => damaged_settings(directory),
+        _ => error.at(directory.path().join(FILE).display()),
+    })
+}
+
+fn damaged_settings(directory: &dyn Directory) -> Error {
+    let path = directory.path().join(FILE);
+    Cause::DamagedSettings { path }.into()
 }
 
 /// Whether a directory still belongs to the topic with this id. A damaged file counts as yes.

@@ -718,15 +718,15 @@ fn may_pass(error: &Error) -> bool {
 
 /// Repeats a step while changes of the source spoil it. The same damage twice in a row is real.
 fn retry<T>(mut step: impl FnMut() -> Result<T>) -> Result<T> {
-    let mut last_message = String::new();
+    let mut last_error = None;
     for _ in 1..ATTEMPTS_MAX {
         match step() {
             Err(error) if may_pass(&error) && error.attachment::<Final>().is_none() => {
-                let message = error.to_string();
-                if error.kind() != ErrorKind::Conflict && message == last_message {
+                let is_repeated = last_error.is_some_and(|last| error.repeats(&last));
+                if error.kind() != ErrorKind::Conflict && is_repeated {
                     return Err(error.attach(Final));
                 }
-                last_message = message;
+                last_error = Some(error);
             }
             result => return result,
         }

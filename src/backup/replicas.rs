@@ -97,11 +97,8 @@ struct CatalogCopy {
 #[cfg(not(all(feature = "cluster", any(not(test), feature = "cluster-simulation"))))]
 impl CatalogCopy {
     fn read(directory: &Arc<dyn Directory>) -> Result<Self> {
-        bail!(
-            Unsupported,
-            "{} belongs to a broker of a cluster, so its backup needs the feature `cluster`",
-            directory.path().display()
-        )
+        let path = directory.path().to_owned();
+        Err(crate::Cause::NeedsClusterFeature { path }.into())
     }
 
     fn transactions(&self) -> Transactions {

@@ -24,13 +24,8 @@ impl BrokerOptions {
     /// Fails if the directory belongs to a broker of a cluster, and this one would be alone.
     pub(super) fn check_peers(&self, directory: &dyn Directory) -> Result<()> {
         if self.peers.is_none() && cluster_directory(directory)?.is_some() {
-            let path = directory.path().display();
-            bail!(
-                InvalidInput,
-                "{path} belongs to a broker of a cluster: open it with `BrokerOptions::cluster`. \
-                 To restore a backup, or to go on without the other brokers, detach it first with \
-                 `annals cluster detach` or `Cluster::detach`"
-            );
+            let path = directory.path().to_owned();
+            return Err(Cause::OpenedWithoutCluster { path }.into());
         }
         Ok(())
     }
@@ -57,12 +52,8 @@ impl PartitionSource for ViewedCluster {
             .0
             .open_directory(&topic.shard_of(partition).to_string());
         if unless(ErrorKind::NotFound, shard)?.is_none() {
-            bail!(
-                Unavailable,
-                "this directory belongs to a broker of a cluster, and only other brokers have the \
-                 records of {}-{partition}",
-                topic.name()
-            );
+            let topic = topic.name().to_owned();
+            return Err(Cause::OnOtherBrokers { topic, partition }.into());
         }
         topic.log(partition).map(Partition::local)
     }
@@ -96,11 +87,8 @@ impl Broker {
     /// groups, or the offsets from before the cluster was founded.
     pub(super) fn ensure_groups_to_view(&self) -> Result<()> {
         if self.inner.viewed_cluster.get().is_some() {
-            bail!(
-                Unsupported,
-                "{} belongs to a broker of a cluster, and only a running broker knows the groups",
-                self.inner.directory.path().display()
-            );
+            let path = self.inner.directory.path().to_owned();
+            return Err(Cause::GroupsOfCluster { path }.into());
         }
         Ok(())
     }

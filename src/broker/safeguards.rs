@@ -206,7 +206,8 @@ impl Broker {
             } else {
                 return Ok(());
             };
-            bail!(InUse, "{harm}. To insist, call `force_alter_topic`")
+            let remedy = "To insist, call `force_alter_topic`";
+            Err(Cause::Safeguard { harm, remedy }.into())
         })
     }
 
@@ -216,11 +217,9 @@ impl Broker {
             process.outputs.contains(name) || process.inputs.iter().any(|input| input == name)
         })?;
         if !users.is_empty() && unless(ErrorKind::NotFound, self.find_topic(name))?.is_some() {
-            bail!(
-                InUse,
-                "the topic {name} is used by {}. To insist, call `force_delete_topic`",
-                list_processes(&users)
-            );
+            let harm = format!("the topic {name} is used by {}", list_processes(&users));
+            let remedy = "To insist, call `force_delete_topic`";
+            return Err(Cause::Safeguard { harm, remedy }.into());
         }
         Ok(())
     }

@@ -4,7 +4,7 @@ use crate::client::errors::{check, check_with};
 use crate::client::options::{ClientOptions, Login};
 use crate::protocol::scram::{self, ClientLogin};
 use crate::protocol::wire::{self, *};
-use crate::{Error, ErrorKind, Result};
+use crate::{Cause, Error, ErrorKind, Result};
 use rustls::{ClientConnection, StreamOwned};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -231,11 +231,12 @@ impl Connection {
     pub(super) fn send<R: Api>(&mut self, client_id: &str, request: &R) -> Result<()> {
         let versions = self.versions.get(&R::API_KEY.value());
         if !versions.is_some_and(|it| it.contains(&R::VERSION)) {
-            let (endpoint, name, version) = (&self.endpoint, R::NAME, R::VERSION);
-            bail!(
-                Unsupported,
-                "{endpoint} lacks version {version} of {name}: it needs annals, or Kafka 4.0 or later"
-            );
+            return Err(Cause::OldBroker {
+                address: self.endpoint.to_string(),
+                request: R::NAME,
+                version: R::VERSION,
+            }
+            .into());
         }
         self.sent = self.sent.wrapping_add(1);
         let frame = wire::encode_request(request, R::VERSION, self.sent, client_id)?;

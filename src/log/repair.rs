@@ -16,7 +16,7 @@ use crate::record::{BatchRef, FRAME_LEN, Isolation, TopicPartition, empty_batch}
 use crate::schedule::{self, Maintenance};
 use crate::segment::{Damage, Frames, HEADER_LEN, Name, Segment};
 use crate::settings::TopicOptions;
-use crate::{ErrorKind, Result};
+use crate::{Cause, ErrorKind, Result};
 use std::cmp::Reverse;
 use std::ops::Range;
 use std::sync::Arc;
@@ -172,7 +172,10 @@ fn damage_without_loss(log: &Arc<Log>) -> Result<Option<Damage>> {
             ErrorKind::Corrupt => {
                 let message =
                     format!("no record is known to be lost, but the log needs a repair: {error}");
-                let (file, position) = error.damaged_at().unwrap_or(("state".to_owned(), 0));
+                let (file, position) = match error.cause() {
+                    Some(Cause::DamagedFile { file, position, .. }) => (file.clone(), *position),
+                    _ => ("state".to_owned(), 0),
+                };
                 return Ok(Some(Damage {
                     file,
                     position,

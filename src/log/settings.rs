@@ -7,7 +7,7 @@ use crate::record::{
     TopicPartition,
 };
 use crate::settings::{Compaction, TopicOptions};
-use crate::{Error, Result};
+use crate::{Cause, Error, Result};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 
@@ -20,12 +20,8 @@ pub(crate) fn is_internal_name(topic: &str) -> bool {
 
 #[cold]
 pub(crate) fn belongs_to_annals(topic: &str) -> Error {
-    error!(
-        InvalidInput,
-        "the topic {topic} cannot be changed: names that begin with `{INTERNAL_PREFIX}` belong to \
-         annals, for transactions and processes. `delete_process` removes those of a process"
-    )
-    .because(Reason::InvalidName)
+    let topic = topic.to_owned();
+    Error::from(Cause::InternalTopic { topic }).because(Reason::InvalidName)
 }
 
 /// Settings that can change at any time. Those that each append needs are also kept in atomics.

@@ -22,7 +22,6 @@ use crate::schedule::{Maintenance, Schedule, Work};
 use crate::{Error, ErrorKind, Result};
 use frames::CHECKED_LEN;
 use parking_lot::{Mutex, RwLock};
-use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
@@ -53,7 +52,8 @@ pub(crate) const COMPACTED: &str = "compacted";
 /// let damage = &log.verify()?[0];
 /// assert_eq!((&*damage.file, damage.offset), ("tail-1", 0));
 #[doc = example!(end)]
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{file}: offset {offset} is damaged at position {position}: {message}")]
 #[non_exhaustive]
 pub struct Damage {
     /// The name of the file in the directory of the partition.
@@ -64,21 +64,6 @@ pub struct Damage {
     pub offset: u64,
     /// What was expected, and what was found.
     pub message: String,
-}
-
-impl fmt::Display for Damage {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            file,
-            position,
-            offset,
-            message,
-        } = self;
-        write!(
-            formatter,
-            "{file}: offset {offset} is damaged at position {position}: {message}"
-        )
-    }
 }
 
 impl From<Damage> for Error {

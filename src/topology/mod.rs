@@ -25,7 +25,7 @@ use crate::record::{Batch, Compression, Record, RecordBuf, Timestamp, TopicParti
 use crate::settings::TopicOptions;
 use crate::topic::Topic;
 use crate::wait::Watermark;
-use crate::{ErrorKind, Result};
+use crate::{Cause, ErrorKind, Result};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::any::Any;
@@ -269,11 +269,12 @@ impl Topology {
         let handled = position.offset();
         // If the input was truncated, the process can only continue by moving back.
         if offset < handled && !position.is_truncated(&log) {
-            bail!(
-                InUse,
+            let harm = format!(
                 "the process {name} has handled {input} up to offset {handled}. From offset \
-                 {offset}, it would count records twice. To start over, call `delete_process`"
+                 {offset}, it would count records twice"
             );
+            let remedy = "To start over, call `delete_process`";
+            return Err(Cause::Safeguard { harm, remedy }.into());
         }
         Ok(last.reset_mark())
     }

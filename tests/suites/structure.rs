@@ -142,7 +142,8 @@ fn imports(text: &str) -> Vec<String> {
                         .unwrap()
                         .to_owned(),
                 );
-                if depth == 0 {
+                // The names in `crate::module::{..}` are those of that module.
+                if depth == 0 || !after.starts_with('{') {
                     break;
                 }
             }
@@ -395,6 +396,64 @@ fn public_items_have_short_summaries_and_types_have_examples() {
             blocks.truncate(blocks.len() - usize::from(line.starts_with('}')));
             blocks.extend(Some(line).filter(|line| line.ends_with('{')));
             docs.clear();
+        }
+    }
+    assert!(problems.is_empty(), "{}", problems.join("\n"));
+}
+
+/// Messages are for people. Code asks for the kind, the reason or the cause of an error.
+#[test]
+fn no_code_searches_the_message_of_an_error() {
+    const SEARCHES: &[&str] = &[
+        ".contains(",
+        ".starts_with(",
+        ".ends_with(",
+        ".strip_",
+        ".trim_",
+        ".split",
+        ".rsplit",
+        ".find(",
+        ".rfind(",
+        ".matches(",
+        ".replace",
+        ".lines(",
+        ".parse",
+        "==",
+        "!=",
+    ];
+    const ERRORS: &[&str] = &["error", "failure", "cause", "refusal", "source"];
+    let mut problems = Vec::new();
+    for (path, text) in files(&["src"]) {
+        if path.iter().any(|part| part == "tests") || path.ends_with("tests.rs") {
+            continue;
+        }
+        // Without white space, a chain of calls is one word, however rustfmt has broken it.
+        let code: String = (text.lines().take_while(|line| *line != "mod tests {"))
+            .filter(|line| !line.trim().starts_with("//"))
+            .flat_map(str::split_whitespace)
+            .collect();
+        let mut messages = vec!["error.message".to_owned(), "failure.message".to_owned()];
+        for error in ERRORS {
+            let conversions = [
+                format!("{error}.to_string()"),
+                format!("format!(\"{{{error}}}\")"),
+            ];
+            for conversion in conversions {
+                // The variables that hold a message.
+                for (at, _) in code.match_indices(&format!("={conversion};")) {
+                    messages.extend(code[..at].rsplit("let").next().map(str::to_owned));
+                }
+                messages.push(conversion);
+            }
+        }
+        if path.extension().is_some_and(|extension| extension == "js") {
+            messages.push("message".to_owned());
+        }
+        for message in &messages {
+            let uses = SEARCHES.iter().map(|search| format!("{message}{search}"));
+            for found in uses.filter(|search| code.contains(search)) {
+                problems.push(format!("{}: {found}", path.display()));
+            }
         }
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));

@@ -1,7 +1,7 @@
 //! `annals backup`: a copy of the data directory, also while a service uses it.
 
 use super::DataDirectory;
-use super::failure::{AGAIN, BACKUP_IN_USE, BACKUP_OF_CLUSTER, BACKUP_PLACE, Failure, Outcome};
+use super::failure::{AGAIN, BACKUP_IN_USE, BACKUP_PLACE, Failure, Outcome};
 use super::output::{Listing, Output};
 use super::values::{count_of, show_bytes};
 use annals::ErrorKind;
@@ -37,9 +37,6 @@ pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome
             ErrorKind::AlreadyExists => Failure::new(BACKUP_PLACE, error),
             ErrorKind::Locked => Failure::new(BACKUP_IN_USE, error),
             ErrorKind::Conflict => Failure::new(AGAIN, error),
-            ErrorKind::Unsupported if error.to_string().contains("of a cluster") => {
-                Failure::new(BACKUP_OF_CLUSTER, error)
-            }
             _ => error.into(),
         })?;
     let summary = Summary {

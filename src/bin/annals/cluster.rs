@@ -4,8 +4,8 @@
 use super::DataDirectory;
 use super::detached::Detached;
 use super::failure::{
-    ADDRESS, BROKERS, CERTIFICATES, CLUSTER_SETTINGS, Failure, NO_BROKER, NO_DATA, NOT_DETACHED,
-    NOT_GROWN, Outcome, UNHEALTHY, WRONG_CLUSTER, missing, warn,
+    BROKERS, CERTIFICATES, CLUSTER_SETTINGS, Failure, NO_BROKER, NO_DATA, NOT_DETACHED, NOT_GROWN,
+    Outcome, UNHEALTHY, WRONG_CLUSTER, advice_for_cause, missing, warn,
 };
 use super::output::{Listing, Output, cell};
 use super::values::{parse_bytes, parse_duration, show_bytes};
@@ -266,9 +266,7 @@ impl Settings {
                 }
                 // The previous attempt may still be syncing the records that it has replicated.
                 ErrorKind::Locked if has_tried => {}
-                _ if error.to_string().starts_with("listening at") => {
-                    return Err(Failure::new(ADDRESS, error));
-                }
+                _ if advice_for_cause(&error).is_some() => return Err(error.into()),
                 ErrorKind::InvalidInput => return Err(Failure::new(CLUSTER_SETTINGS, error)),
                 ErrorKind::Conflict | ErrorKind::Diverged => {
                     return Err(Failure::new(WRONG_CLUSTER, error));

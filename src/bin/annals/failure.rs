@@ -2,7 +2,7 @@
 //!
 //! `docs/tool.md` has the same table, and a test compares every row.
 
-use annals::ErrorKind;
+use annals::{Cause, ErrorKind};
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
@@ -297,7 +297,7 @@ pub fn missing(advice: Advice) -> impl Fn(annals::Error) -> Failure {
 /// For `map_err`, in a command that has the option `--force`.
 pub fn forcible(error: annals::Error) -> Failure {
     match error.kind() {
-        ErrorKind::InUse => Failure::new(INSIST, reason(&error)),
+        ErrorKind::InUse => Failure::new(INSIST, harm(&error)),
         _ => error.into(),
     }
 }
@@ -310,40 +310,46 @@ pub fn of_group(otherwise: impl Fn(annals::Error) -> Failure) -> impl Fn(annals:
     }
 }
 
-/// The message of a refusal, without its last sentence if that says which method to call.
-fn reason(error: &annals::Error) -> String {
-    let message = error.to_string();
-    match message.rsplit_once(". ") {
-        Some((reason, advice)) if advice.contains('`') => reason.to_owned(),
-        _ => message,
+/// What a refused change would break. The library's remedy is left out, because it names a method.
+fn harm(error: &annals::Error) -> String {
+    match error.cause() {
+        Some(Cause::Safeguard { harm, .. }) => harm.clone(),
+        _ => error.to_string(),
     }
+}
+
+/// The advice for an error whose cause has a remedy of its own.
+pub fn advice_for_cause(error: &annals::Error) -> Option<Advice> {
+    Some(match error.cause()? {
+        Cause::UnfinishedBackup { .. } => UNFINISHED_BACKUP,
+        Cause::NeedsRecovery { .. } => NOT_RECOVERED,
+        Cause::OpenedWithoutCluster { .. }
+        | Cause::OnOtherBrokers { .. }
+        | Cause::GroupsOfCluster { .. } => OF_CLUSTER,
+        Cause::NeedsClusterFeature { .. } => BACKUP_OF_CLUSTER,
+        Cause::OldBroker { .. } => OLD_BROKER,
+        Cause::CannotListen { .. } => ADDRESS,
+        _ => return None,
+    })
 }
 
 /// `NotFound` is taken to mean a missing topic. Use [`missing`] for anything else.
 impl From<annals::Error> for Failure {
     fn from(error: annals::Error) -> Self {
+        if let Some(advice) = advice_for_cause(&error) {
+            return Self::new(advice, error);
+        }
         let advice = match error.kind() {
             ErrorKind::NotFound => NO_TOPIC,
             ErrorKind::AlreadyExists => TOPIC_EXISTS,
-            // The name is reserved for internal topics.
-            ErrorKind::InvalidInput if error.to_string().contains("`delete_process`") => {
-                return Self::new(BAD_VALUE, reason(&error));
-            }
             ErrorKind::InvalidInput => BAD_VALUE,
-            ErrorKind::InUse => return Self::new(OF_PROCESS, reason(&error)),
+            ErrorKind::InUse => return Self::new(OF_PROCESS, harm(&error)),
             ErrorKind::TooLarge => TOO_LARGE,
             ErrorKind::OutOfRange => OUT_OF_RANGE,
             ErrorKind::Locked => LOCKED,
-            ErrorKind::ReadOnly if error.to_string().contains("for writing once") => NOT_RECOVERED,
             ErrorKind::ReadOnly => READ_ONLY,
             ErrorKind::NoSpace => NO_SPACE,
             ErrorKind::Corrupt => DAMAGE,
-            ErrorKind::Unsupported | ErrorKind::Unavailable
-                if error.to_string().contains("a broker of a cluster") =>
-            {
-                OF_CLUSTER
-            }
-            ErrorKind::Unsupported if error.to_string().contains("Kafka 4") => OLD_BROKER,
             ErrorKind::Unsupported => UNSUPPORTED,
             ErrorKind::PermissionDenied => DENIED,
             ErrorKind::Unavailable | ErrorKind::OutcomeUnknown => BROKERS,

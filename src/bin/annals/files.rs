@@ -10,7 +10,7 @@ use super::output::{Listing, Output, count_bar};
 use super::values::{count_of, partition_number};
 use annals::disk::{Directory, RealDirectory};
 use annals::dump::{self, Detail};
-use annals::{Damage, ErrorKind, Partition, Topic, TopicPartition};
+use annals::{Cause, Damage, ErrorKind, Partition, Topic, TopicPartition};
 use clap::Args;
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -18,7 +18,7 @@ use std::fmt;
 use std::io::{self, Write};
 use std::ops::Range;
 
-use std::path::{MAIN_SEPARATOR, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 /// The topic with the committed offsets of groups. Users do not see it as a topic.
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
@@ -451,9 +451,7 @@ fn copy(options: &RepairOptions, data: &DataDirectory, repaired: &mut Repaired) 
     };
     if name == OFFSETS_TOPIC
         && let Err(error) = broker.groups()
-        && error
-            .to_string()
-            .contains(&format!("{OFFSETS_TOPIC}{MAIN_SEPARATOR}topic"))
+        && matches!(error.cause(), Some(Cause::DamagedSettings { .. }))
     {
         // The copy would have the same damaged settings.
         return Err(error.into());

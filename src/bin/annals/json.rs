@@ -119,16 +119,25 @@ pub struct ParsedRecord {
     headers: Vec<(String, Option<Vec<u8>>)>,
 }
 
+/// Says what is wrong with a line. The parser's own message would always name line 1.
+fn describe(line: &[u8], error: &serde_json::Error) -> String {
+    // The errors of a `Value` name no place.
+    let problem = match serde_json::from_slice::<serde_json::Value>(line) {
+        Ok(value) => JsonRecord::deserialize(&value).map_or_else(
+            |error| error.to_string(),
+            |_| "a field appears twice".to_owned(),
+        ),
+        Err(error) if error.is_eof() => "the JSON ends too early".to_owned(),
+        Err(_) => "invalid JSON".to_owned(),
+    };
+    format!("{problem} at column {}", error.column())
+}
+
 impl ParsedRecord {
     /// Parses a line. The error says what is wrong with it.
     pub fn parse(line: &[u8]) -> Result<Self, String> {
-        let json: JsonRecord<'_> = serde_json::from_slice(line)
-            // The caller knows the number of the line in the input.
-            .map_err(|error| {
-                error
-                    .to_string()
-                    .replace(" at line 1 column ", " at column ")
-            })?;
+        let json: JsonRecord<'_> =
+            serde_json::from_slice(line).map_err(|error| describe(line, &error))?;
         if json.value.is_none() && json.value_base64.is_none() {
             return Err("missing field `value`, which is null for a tombstone".to_owned());
         }

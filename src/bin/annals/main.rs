@@ -27,8 +27,8 @@ use annals::{Broker, BrokerOptions, Maintenance, disk};
 use bootstrap::Bootstrap;
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use failure::{
-    Failure, NEEDS_DIRECTORY, NO_DATA, NO_DIRECTORY, OF_CLUSTER, Outcome, SINGLE_PARTITION,
-    UNFINISHED_BACKUP, missing,
+    Failure, NEEDS_DIRECTORY, NO_DATA, NO_DIRECTORY, Outcome, SINGLE_PARTITION, advice_for_cause,
+    missing,
 };
 use output::Output;
 use std::io::{self, Write};
@@ -325,13 +325,8 @@ impl DataDirectory {
 
 fn directory_error(error: annals::Error) -> Failure {
     match error.kind() {
-        annals::ErrorKind::InvalidInput if error.to_string().contains("of a cluster") => {
-            Failure::new(OF_CLUSTER, error)
-        }
+        _ if advice_for_cause(&error).is_some() => error.into(),
         annals::ErrorKind::InvalidInput => Failure::new(SINGLE_PARTITION, error),
-        annals::ErrorKind::Corrupt if error.to_string().contains("is a backup") => {
-            Failure::new(UNFINISHED_BACKUP, error)
-        }
         _ => missing(NO_DATA)(error),
     }
 }

@@ -11,7 +11,7 @@ use crate::cluster::transport::frames::{connect, expect_magic, read_frame, write
 use crate::cluster::transport::guest::{GUEST_MAGIC, Guests};
 use crate::cluster::transport::tls::{Stream, Tls};
 use crate::cluster::transport::{FRAME_LEN_MAX, Inbox, Lane, Transport};
-use crate::{Error, Result};
+use crate::{Cause, Error, Result};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -106,7 +106,8 @@ impl Transport for Tcp {
         };
         let listener = listen().map_err(|error: io::Error| {
             let is_foreign = self.listen.is_none() && error.kind() != io::ErrorKind::AddrInUse;
-            let error = Error::from(error).at(format_args!("listening at {local}"));
+            let address = local.to_string();
+            let error = Error::from(error).during(Cause::CannotListen { address });
             if !is_foreign {
                 return error;
             }

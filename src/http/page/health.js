@@ -31,19 +31,19 @@ function placeOf({ topic, partition }) {
   return topic == null ? "the broker" : `${topic}-${partition}`;
 }
 
-/** Several processes can fail in one partition. Their messages begin with "process NAME,". */
-function workOf({ activity, message }) {
-  return activity === "process" ? message.split(",")[0] : activity;
-}
-
 function failures(health) {
   if (!health) return [];
-  const problem = (tone, title, { message, time }) =>
-    ({ tone, title, text: `${message} (${formatTime(time)} UTC)` });
+  const problem = (tone, title, { activity, message, time }) => ({
+    tone,
+    title,
+    // Several processes can fail in one partition.
+    key: activity === "process" ? `${title}: ${message}` : title,
+    text: `${message} (${formatTime(time)} UTC)`,
+  });
   const { stopped, ongoing } = health;
   return [
     ...(stopped ? [problem("bad", `${placeOf(stopped)} has stopped`, stopped)] : []),
-    ...ongoing.map((it) => problem("warn", `${workOf(it)} is failing in ${placeOf(it)}`, it)),
+    ...ongoing.map((it) => problem("warn", `${it.activity} is failing in ${placeOf(it)}`, it)),
   ];
 }
 
@@ -57,14 +57,14 @@ function problemsOf(topic) {
 /** The broker repeats some problems of the topics, and adds those of its own work. */
 function allProblems() {
   const all = [...(state.topics ?? []).flatMap(problemsOf), ...failures(state.health)];
-  return [...new Map(all.map((problem) => [problem.title, problem])).values()];
+  return [...new Map(all.map((problem) => [problem.key ?? problem.title, problem])).values()];
 }
 
 /** Shows the worst of these problems. */
 function alerts(problems, countMax = ALERTS_MAX) {
   const sorted = problems.toSorted((one, other) => (other.tone === "bad") - (one.tone === "bad"));
-  const alert = ({ tone, title, text }) =>
-    h("p.notice", { key: title, class: tone }, h("strong", null, `${title}: `), text);
+  const alert = ({ tone, title, key = title, text }) =>
+    h("p.notice", { key, class: tone }, h("strong", null, `${title}: `), text);
   return h("div.problems", null,
     sorted.slice(0, countMax).map(alert),
     sorted.length > countMax && h("a", { href: link(HEALTH.route) },

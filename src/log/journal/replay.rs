@@ -10,7 +10,7 @@ use crate::error::unless;
 use crate::log::state::StateFile;
 use crate::record::Timestamp;
 use crate::segment::{Name, Segment};
-use crate::{Error, ErrorKind, Result};
+use crate::{Cause, Error, ErrorKind, Result};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -238,12 +238,8 @@ impl JournalView {
         if !self.files.iter().any(|name| present.contains(name)) {
             return Ok(());
         }
-        Err(error!(
-            ReadOnly,
-            "after a power cut, only the journal has the last records of this partition: open {} \
-             for writing once, which puts them back",
-            self.directory.path().display()
-        ))
+        let path = self.directory.path().to_owned();
+        Err(Cause::NeedsRecovery { path }.into())
     }
 }
 

@@ -115,6 +115,16 @@ impl File {
     }
 }
 
+/// Says why the value of a setting was refused. clap's own message speaks of a command line.
+fn describe(error: &clap::Error, value: &str) -> String {
+    let allowed = error.get(clap::error::ContextKind::ValidValue);
+    match (std::error::Error::source(error), allowed) {
+        (Some(reason), _) => format!("invalid value '{value}': {reason}"),
+        (None, Some(allowed)) => format!("invalid value '{value}': expected one of {allowed}"),
+        (None, None) => "there is no such setting".to_owned(),
+    }
+}
+
 fn topic_defaults(values: &BTreeMap<String, Value>) -> Result<TopicOptions, String> {
     #[derive(Parser)]
     #[command(no_binary_name = true, disable_help_flag = true)]
@@ -128,11 +138,7 @@ fn topic_defaults(values: &BTreeMap<String, Value>) -> Result<TopicOptions, Stri
         let wrong = |reason: &str| format!("topic_defaults.{name}: {reason}");
         let value = to_text(value).map_err(|reason| wrong(&reason))?;
         let parsed = Arguments::try_parse_from([format!("--{}={value}", name.replace('_', "-"))]);
-        let parsed = parsed.map_err(|error| {
-            let message = error.to_string();
-            let first_line = message.lines().next().unwrap_or_default();
-            wrong(first_line.trim_start_matches("error: "))
-        })?;
+        let parsed = parsed.map_err(|error| wrong(&describe(&error, &value)))?;
         options = parsed.settings.apply(options);
     }
     Ok(options)
