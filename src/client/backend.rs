@@ -269,6 +269,10 @@ impl Route for LeaderRoute {
         })
     }
 
+    fn is_connection(&self) -> bool {
+        true
+    }
+
     fn replica(&self) -> Result<Option<Arc<Log>>> {
         Ok(None)
     }

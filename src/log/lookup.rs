@@ -2,12 +2,13 @@
 
 use crate::error::unless;
 use crate::log::follow::RETRIES_MAX;
-use crate::log::{Log, LogReader};
+use crate::log::{Log, LogReader, SegmentFacts};
 use crate::receipt::Durability;
 use crate::record::{Isolation, Records, Timestamp};
 use crate::segment::{Frames, Segment};
 use crate::{ErrorKind, Result};
 use std::cmp::Reverse;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// The segment and the base offset of the batch that holds `offset`.
@@ -61,28 +62,36 @@ fn find_last(log: &Arc<Log>) -> Result<Option<Records>> {
     Ok(None)
 }
 
+/// The offsets and the facts of each segment, in order. Deleted offsets are left out.
+pub(crate) fn segments(log: &Log) -> Result<Vec<(Range<u64>, SegmentFacts)>> {
+    retry_if_log_changed(log, || {
+        log.refresh()?;
+        // The end is read first. A segment that is added afterwards begins at or behind it.
+        let (start, log_end) = (log.bounds.start(), log.bounds.end());
+        let bases = log.segments.base_offsets();
+        let mut segments = Vec::new();
+        for (index, &base_offset) in bases.iter().enumerate() {
+            let first = base_offset.max(start);
+            let end = bases.get(index + 1).copied().unwrap_or(log_end);
+            segments.push((first..end.max(first), log.facts(base_offset)?));
+        }
+        Ok(segments)
+    })
+}
+
 /// The offset and the timestamp of a record.
 type Found = Option<(u64, Timestamp)>;
 
 /// The first record with the largest timestamp.
 pub(super) fn latest(log: &Arc<Log>) -> Result<Found> {
     retry_if_log_changed(log, || {
-        log.refresh()?;
-        let (start, bases) = (log.bounds.start(), log.segments.base_offsets());
-        let mut segments = Vec::new();
-        for (index, &base_offset) in bases.iter().enumerate() {
-            let end = bases.get(index + 1).copied().unwrap_or(log.bounds.end());
-            segments.push((
-                log.facts(base_offset)?.max_timestamp,
-                base_offset.max(start)..end,
-            ));
-        }
+        let mut segments = segments(log)?;
         // A segment's largest timestamp is only an upper bound, because that record may have been
         // deleted or compacted away.
-        segments.sort_by_key(|(bound, _)| Reverse(*bound));
+        segments.sort_by_key(|(_, facts)| Reverse(facts.max_timestamp));
         let mut latest = None;
-        for (bound, offsets) in segments {
-            if latest.is_some_and(|(timestamp, _)| bound < timestamp) {
+        for (offsets, facts) in segments {
+            if latest.is_some_and(|(timestamp, _)| facts.max_timestamp < timestamp) {
                 break;
             }
             let reader = LogReader::new(log, offsets.start).until(offsets.end);

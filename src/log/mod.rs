@@ -76,6 +76,7 @@ pub(crate) use producers::ProducerDescription;
 pub(crate) use reader::LogReader;
 pub(crate) use recovery::Plan;
 pub use recovery::RecoveryReport;
+pub(crate) use segments::SegmentFacts;
 pub(crate) use settings::{INTERNAL_PREFIX, LiveSettings, belongs_to_annals, is_internal_name};
 pub(crate) use shared::{Cleanup, Shared, SharedOptions};
 pub(crate) use unreported::{OpenBatches, UnreportedErrors};
@@ -99,7 +100,7 @@ use parking_lot::{Mutex, MutexGuard};
 use producer_state::ProducerState;
 use producers::Admission;
 use reserve::PAGE_LEN;
-use segments::{Extent, SegmentFacts, SegmentSet};
+use segments::{Extent, SegmentSet};
 use state::StateFile;
 
 use std::sync::{Arc, OnceLock, Weak};

@@ -7,6 +7,7 @@
 mod options;
 mod reader;
 mod routed;
+mod segment;
 
 pub(crate) use crate::record::Condition;
 pub use options::PartitionOptions;
@@ -16,6 +17,7 @@ pub(crate) use routed::AtEnd;
 #[cfg(feature = "cluster")]
 pub(crate) use routed::REPLICA_LEVEL;
 pub(crate) use routed::{ROOM_TIMEOUT, Route};
+pub use segment::Segment;
 
 use crate::disk::{Directory, RealDirectory};
 use crate::error::unless;
@@ -1628,17 +1630,13 @@ fn refreshed(log: &Log) -> &Log {
 }
 
 fn stats(log: &Log, health: Health) -> Result<PartitionStats> {
-    let facts = lookup::retry_if_log_changed(log, || {
-        log.refresh()?;
-        log.all_facts().into_iter().collect::<Result<Vec<_>>>()
-    })?;
-
+    let segments = lookup::segments(log)?;
     Ok(PartitionStats {
         log_start_offset: log.bounds.start(),
         durable_offset: log.bounds.durable(),
         log_end_offset: log.bounds.end(),
-        segment_count: facts.len(),
-        disk_bytes: facts.iter().map(|segment| segment.bytes).sum(),
+        segment_count: segments.len(),
+        disk_bytes: segments.iter().map(|(_, facts)| facts.bytes).sum(),
         is_open: log.has_open_files(),
         health,
     })

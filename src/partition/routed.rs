@@ -70,6 +70,11 @@ pub(crate) trait Route: Send + Sync {
     /// the leader.
     fn replica(&self) -> Result<Option<Arc<Log>>>;
 
+    /// Whether this process is only a client of the brokers, and so never has a replica.
+    fn is_connection(&self) -> bool {
+        false
+    }
+
     /// Fetches the batches from the one that holds `from` on.
     ///
     /// An offset outside the log is no error, and gives no batch. A new leader may lack records
@@ -147,6 +152,10 @@ impl Routed {
             return Err(self.health.refusal());
         }
         Ok(())
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.route.is_connection()
     }
 
     pub(super) fn health(&self) -> Health {

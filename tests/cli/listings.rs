@@ -50,6 +50,11 @@ fn topics() {
             "disk_bytes": bytes,
         }])
     );
+    let segment = &json(&data, "topic describe prices --segments")["segments"][0];
+    assert_eq!(
+        ["start_offset", "end_offset", "disk_bytes", "is_active"].map(|name| segment[name].clone()),
+        [json!(0), json!(3), json!(bytes), json!(true)]
+    );
     assert!(
         run(&data, "topic describe prices")
             .ok()

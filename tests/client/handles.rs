@@ -344,3 +344,15 @@ fn a_handle_notices_what_other_processes_do() -> Result<()> {
     assert_eq!(values(&broker.topic("t")?.partition(1)?), ["new"]);
     Ok(())
 }
+
+#[test]
+fn a_connection_knows_no_segments() -> Result<()> {
+    let served = Broker::options().open_in_memory()?;
+    let server = annals::kafka::KafkaServer::bind(&served, "127.0.0.1:0")?;
+    let broker = Broker::connect(&server.address().to_string())?;
+    let log = broker
+        .create_topic("orders", TopicOptions::new())?
+        .partition(0)?;
+    assert_eq!(kind(log.segments()), ErrorKind::Unsupported);
+    Ok(())
+}

@@ -275,3 +275,65 @@ fn a_reader_goes_on_wherever_it_has_stopped() {
         );
     }
 }
+
+#[test]
+fn segments_cover_the_log_and_outlive_their_files() -> Result<()> {
+    let (disk, clock) = (SimDisk::new(1), Clock::manual(Timestamp::from_millis(5)));
+    let log = small_files().clock(clock.clone()).open_in(disk.root())?;
+    fill(&log, 20)?;
+    clock.advance(HOUR);
+    fill(&log, 5)?;
+    log.delete_records(3)?;
+    let segments = log.segments()?;
+    let described: Vec<_> = (segments.iter())
+        .map(|it| (it.offsets(), it.age(), it.is_active()))
+        .collect();
+    let (old, new) = (Some(HOUR), Some(Duration::ZERO));
+    assert_eq!(
+        described,
+        [
+            (3..10, old, false),
+            (10..20, old, false),
+            (20..25, new, true)
+        ]
+    );
+    assert_eq!(segments[1].max_timestamp(), Some(Timestamp::from_millis(5)));
+    let disk_bytes = segments
+        .iter()
+        .map(annals::Segment::disk_bytes)
+        .sum::<u64>();
+    assert_eq!(disk_bytes, log.stats()?.disk_bytes);
+
+    let copy = export(&disk)?;
+    let viewed = Partition::open_read_only(&*copy)?.segments()?;
+    assert!(
+        viewed
+            .iter()
+            .map(|it| it.offsets())
+            .eq([3..10, 10..20, 20..25])
+    );
+
+    let count = |segment: &annals::Segment| -> Result<usize> {
+        segment.read().map(|records| Ok(records?.len())).sum()
+    };
+    fill(&log, 2)?;
+    log.delete_records(10)?;
+    assert_kind(ErrorKind::OutOfRange, count(&segments[0]));
+    assert_eq!((count(&segments[1])?, count(&segments[2])?), (10, 5));
+    log.close()?;
+    assert_kind(ErrorKind::Closed, log.segments());
+    Ok(())
+}
+
+#[test]
+fn a_segment_reads_what_compaction_has_left() -> Result<()> {
+    let log = small_files()
+        .adjust(|settings| settings.compaction(annals::Compaction::ByKey(HOUR)))
+        .open_in(SimDisk::new(1).root())?;
+    fill(&log, 25)?;
+    let segments = log.segments()?;
+    log.compact()?;
+    let counts = (segments.iter()).map(|it| it.read().map(|records| records.unwrap().len()).sum());
+    assert_eq!(counts.collect::<Vec<usize>>(), [0, 0, 1]);
+    Ok(())
+}

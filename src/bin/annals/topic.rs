@@ -53,10 +53,14 @@ Records are counted by their offsets. A compacted topic can have fewer records t
     /// Show the settings of a topic, and where its partitions begin and end.
     #[command(after_help = "Examples:
   annals topic describe orders
-  annals topic describe orders --format json | jq .partitions")]
+  annals topic describe orders --format json | jq .partitions
+  annals topic describe orders --segments")]
     Describe {
         /// The name of the topic.
         name: String,
+        /// Also list the segments of each partition. This needs the data directory.
+        #[arg(long)]
+        segments: bool,
         #[command(flatten)]
         listing: Listing,
     },
@@ -290,7 +294,11 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
             let printed = listing.print(out, &topics);
             failures.outcome().and(printed.map_err(Failure::from))?;
         }
-        Command::Describe { name, listing } => return describe(name, *listing, data, out),
+        Command::Describe {
+            name,
+            segments,
+            listing,
+        } => return describe(name, *segments, *listing, data, out),
         Command::Create {
             name,
             settings,
@@ -496,15 +504,27 @@ fn summarize(
     Ok(Topics(topics))
 }
 
-fn describe(name: &str, listing: Listing, data: &DataDirectory, out: &mut Output) -> Outcome {
+fn describe(
+    name: &str,
+    with_segments: bool,
+    listing: Listing,
+    data: &DataDirectory,
+    out: &mut Output,
+) -> Outcome {
+    if with_segments {
+        data.refuse_bootstrap()?;
+    }
     let broker = data.read()?;
     let topic = broker.topic(name)?;
+    let partitions = read_partitions(data, &topic);
+    let segments = with_segments.then(|| read_segments(&topic, &partitions));
     let description = Description {
         name,
         id: format!("{:032x}", topic.id()),
         files: data.files_of(name).map(|path| path.display().to_string()),
         settings: topic.options().into(),
-        partitions: read_partitions(data, &topic),
+        partitions,
+        segments: segments.transpose()?,
     };
     let mut failures = Failures::default();
     for error in description
@@ -596,6 +616,8 @@ struct Description<'a> {
     files: Option<String>,
     settings: ShownSettings,
     partitions: Vec<PartitionRow>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    segments: Option<Vec<SegmentRow>>,
 }
 
 /// The options of a topic. Limits that are not set are `None`.
@@ -701,6 +723,52 @@ fn read_partitions(data: &DataDirectory, topic: &Topic) -> Vec<PartitionRow> {
     (0..topic.partition_count()).map(read).collect()
 }
 
+#[derive(Serialize)]
+struct SegmentRow {
+    partition: u32,
+    start_offset: u64,
+    end_offset: u64,
+    disk_bytes: u64,
+    max_timestamp: Option<String>,
+    #[serde(rename = "age_ms", serialize_with = "as_millis")]
+    age: Option<Duration>,
+    is_active: bool,
+}
+
+/// The segments of those `partitions` that are in the directory and can be read.
+fn read_segments(topic: &Topic, partitions: &[PartitionRow]) -> annals::Result<Vec<SegmentRow>> {
+    let mut rows = Vec::new();
+    for row in partitions.iter().filter(|row| row.disk_bytes.is_some()) {
+        for segment in topic.partition(row.partition)?.segments()? {
+            rows.push(SegmentRow {
+                partition: row.partition,
+                start_offset: segment.offsets().start,
+                end_offset: segment.offsets().end,
+                disk_bytes: segment.disk_bytes(),
+                max_timestamp: segment.max_timestamp().map(|time| time.to_string()),
+                age: segment.age(),
+                is_active: segment.is_active(),
+            });
+        }
+    }
+    Ok(rows)
+}
+
+impl fmt::Display for SegmentRow {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cells = [
+            self.partition.to_string(),
+            self.start_offset.to_string(),
+            self.end_offset.to_string(),
+            show_bytes(self.disk_bytes),
+            cell(self.max_timestamp.as_ref()),
+            cell(self.age.map(show_duration)),
+            if self.is_active { "active" } else { "full" }.to_owned(),
+        ];
+        out.write_str(&cells.join("\t"))
+    }
+}
+
 impl fmt::Display for Description<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ShownSettings {
@@ -770,6 +838,13 @@ impl fmt::Display for Description<'_> {
                 None => why_unknown(row.error.as_ref()),
             };
             writeln!(out, "{}\t{}\t{size}", row.partition, offsets.join("\t"))?;
+        }
+        if let Some(segments) = &self.segments {
+            writeln!(
+                out,
+                "\npartition\tstart\tend\tsize\tlatest record\tage\tstate"
+            )?;
+            segments.iter().try_for_each(|row| writeln!(out, "{row}"))?;
         }
         Ok(())
     }
