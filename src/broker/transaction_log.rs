@@ -99,7 +99,7 @@ pub(crate) fn read_transactions(partition: &Partition) -> Result<Transactions> {
     for records in partition.read(partition.log_start_offset()) {
         for record in &records? {
             let (id, transaction) = decode_transaction(&record)?;
-            transactions.set(id, transaction);
+            transactions.restore(id, transaction);
         }
     }
     Ok(transactions)

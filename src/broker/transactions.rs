@@ -82,20 +82,18 @@ impl LocalTransactions {
         }
     }
 
-    /// Ends the transactions that are overdue, and forgets the ids that have expired.
+    /// Ends the transactions that are overdue.
     fn maintain(self: &Arc<Self>, broker: &Broker, now: Duration) -> Result<()> {
         if let Err(error) = broker.load_transactions() {
             self.plan(broker, &mut self.timers.lock(), now + LOG_RETRY_DELAY);
             return Err(error);
         }
         let mut timers = self.timers.lock();
-        let time_of_day = broker.clock().timestamp();
-        let (overdue, expiry) = broker.inner.groups.read_transactions(|all| {
-            let overdue = timers.deadlines.take_overdue(all, now);
-            (overdue, timers.deadlines.take_expiry(all, now, time_of_day))
-        });
-        let next = timers.deadlines.next_deadline();
-        self.plan(broker, &mut timers, next);
+        let groups = &broker.inner.groups;
+        let overdue = groups.read_transactions(|all| timers.deadlines.take_overdue(all, now));
+        if let Some(next) = timers.deadlines.next_deadline() {
+            self.plan(broker, &mut timers, next);
+        }
         drop(timers);
         let mut result = Ok(());
         for (id, key) in &overdue {
@@ -103,10 +101,6 @@ impl LocalTransactions {
         }
         if result.is_ok() && !overdue.is_empty() {
             broker.monitor().succeeded(Activity::Commit);
-        }
-        if let Some(command) = expiry {
-            broker.inner.groups.submit_transaction(command)?;
-            broker.store_transactions("")?;
         }
         result
     }
@@ -382,8 +376,9 @@ impl Broker {
                 timers.deadlines.watch(id, transaction, now);
             }
         });
-        let next = timers.deadlines.next_deadline();
-        local.plan(self, &mut timers, next);
+        if let Some(next) = timers.deadlines.next_deadline() {
+            local.plan(self, &mut timers, next);
+        }
     }
 
     /// Waits for a receipt. A broker that works alone blocks for that.
@@ -403,7 +398,8 @@ impl Broker {
     /// `leader_epoch` is as for [`Broker::change_transaction`].
     ///
     /// # Errors
-    /// `Fenced` if `current` has a successor. `InvalidInput` for a wrong id or timeout.
+    /// `Fenced` if `current` has a successor, or the id was forgotten. `InvalidInput` for a wrong id
+    /// or timeout.
     pub(crate) async fn init_transactional_id(
         &self,
         id: &Arc<str>,

@@ -6,7 +6,7 @@ use crate::client::errors::{check, is_transient, is_unknown_topic, with_kind};
 use crate::client::groups::{Committer, Groups, list_entries};
 use crate::client::network::{Network, Target};
 use crate::client::topics::{Address, Topics};
-use crate::coordinator::{Commit, CommittedOffset, ProducerEpoch};
+use crate::coordinator::{Commit, CommittedOffset, ProducerEpoch, forgotten_producer};
 use crate::error::Reason;
 use crate::partition::Condition;
 use crate::protocol::codes;
@@ -62,6 +62,10 @@ impl Transactions {
             committed: outcome == Outcome::Committed,
         });
         let read = |code: i16| match check(code) {
+            // Kafka would give an id that has expired to any producer, also to a fenced one.
+            Err(error) if error.reason() == Some(Reason::UnknownTransactionalProducer) => {
+                Err(forgotten_producer())
+            }
             Err(error)
                 if outcome == Outcome::Aborted
                     && error

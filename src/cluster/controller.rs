@@ -591,26 +591,19 @@ impl Controller {
         })
     }
 
-    /// Ends the transactions that their producers have not ended in time, and forgets idle ids.
+    /// Ends the transactions that their producers have not ended in time.
     ///
     /// The commands need no leader epoch: they name a transaction whose time really is over.
     fn end_transactions(&self, timers: &mut GroupTimers) -> Result<()> {
         let broker = self.context.broker.upgrade()?;
-        let (now, time_of_day) = (Types::now() - timers.since, broker.clock().timestamp());
-        let timers = &mut timers.transactions;
-        let (overdue, expiry) = broker.read_transactions(|all| {
-            let overdue = timers.take_overdue(all, now);
-            (overdue, timers.take_expiry(all, now, time_of_day))
-        })?;
+        let now = Types::now() - timers.since;
+        let overdue = broker.read_transactions(|all| timers.transactions.take_overdue(all, now))?;
         for (id, key) in overdue {
             let (broker, tasks) = (broker.clone(), self.context.tasks.clone());
             self.context.spawn(async move {
                 let ended = broker.end_overdue_transaction(&id, key).await;
                 tasks.report(CATALOG, "end a transaction", ended);
             });
-        }
-        if let Some(command) = expiry {
-            broker.groups_here().submit_transaction(command)?;
         }
         Ok(())
     }

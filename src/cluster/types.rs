@@ -23,7 +23,7 @@ use std::fmt;
 /// of a command or a rule raises this number, and uses the addition only when the cluster has
 /// reached that level. The level of a cluster rises when all its brokers support a higher one, and
 /// never falls.
-pub(crate) const LEVEL: u32 = 3;
+pub(crate) const LEVEL: u32 = 4;
 
 /// From this level on, partitions drop the duplicates among the results of stream processes.
 pub(crate) const PROCESSES_LEVEL: u32 = 2;
@@ -33,6 +33,8 @@ pub(crate) const PURGES_LEVEL: u32 = 2;
 pub(crate) const TRANSACTION_START_LEVEL: u32 = 3;
 /// From this level on, there are added shards and racks, and leaders are balanced over all shards.
 pub(crate) const GROWTH_LEVEL: u32 = 3;
+/// From this level on, the catalog applies `TransactionRules::Present`.
+pub(crate) const TRANSACTION_RULES_LEVEL: u32 = 4;
 
 /// The level from which all brokers know a command.
 pub(crate) fn level_of(command: &Command) -> u32 {

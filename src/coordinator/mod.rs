@@ -32,9 +32,11 @@ pub(crate) use members::{Members, Presence, replaced};
 pub(crate) use members::{remote::to_wire_epoch, rounds::Phase};
 pub use offsets::CommittedOffset;
 pub(crate) use offsets::{Committed, GroupOffsets, METADATA_LEN_MAX, Millis, Offsets, to_millis};
+#[cfg(feature = "client")]
+pub(crate) use transactions::forgotten_producer;
 pub(crate) use transactions::{
     Init, Origin, ProducerEpoch, Status, TransactionAction, TransactionCommand, TransactionKey,
-    TransactionState, TransactionTimers, Transactions, replaced_producer,
+    TransactionRules, TransactionState, TransactionTimers, Transactions, replaced_producer,
 };
 #[cfg(feature = "kafka")]
 pub(crate) use {command::Pattern, members::Member, members::rounds::rebalancing};
@@ -82,6 +84,9 @@ pub(crate) struct Coordinator {
     offsets: Offsets,
     #[serde(default)]
     transactions: Transactions,
+    /// In a cluster, the catalog sets this from its level before each command.
+    #[serde(skip)]
+    pub(crate) transaction_rules: TransactionRules,
     /// The sum of [`remote_bytes`] over all groups.
     #[serde(default, skip_serializing_if = "is_zero")]
     remote_bytes: usize,

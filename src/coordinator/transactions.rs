@@ -14,7 +14,7 @@ use super::{
     Commit, Committed, Coordinator, Event, FactsOf, GROUP_NAME_LEN_MAX, Millis, ensure_group_name,
 };
 use crate::error::Reason;
-use crate::record::{Marker, Outcome, Timestamp, TopicPartition};
+use crate::record::{Marker, Outcome, TopicPartition};
 use crate::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,13 +23,10 @@ use std::time::Duration;
 
 /// The longest timeout of a transaction. It is the default of Flink, and four times Kafka's limit.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
-/// A transactional id is forgotten when it has not been used for this many milliseconds.
-const EXPIRY: Millis = 7 * 86_400_000;
-/// The time between two searches for ids that have expired.
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 /// If a transaction is still `Ending` after this time, the timers take over from its producer.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The most transactional ids.
+/// The most transactional ids. Below this limit, no id is forgotten: only its state tells an idle
+/// producer from a fenced one.
 const IDS_MAX: usize = 100_000;
 
 /// This many are forgotten at once at the limit, because finding the oldest visits all of them.
@@ -74,6 +71,17 @@ pub(crate) enum Status {
     Ended(Outcome),
 }
 
+/// The rules by which commands are applied. A cluster keeps the earlier ones until all its brokers
+/// know the present ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum TransactionRules {
+    /// Any producer can take an id that was forgotten, and topics are known only by their names.
+    #[cfg(feature = "cluster")]
+    Earlier,
+    #[default]
+    Present,
+}
+
 /// A change of the transactions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum TransactionCommand {
@@ -87,6 +95,7 @@ pub(crate) enum TransactionCommand {
         seen: Option<TransactionKey>,
     },
     /// Forgets the ids that have nothing unfinished, and were last changed before this time of day.
+    /// Only earlier versions of annals send this.
     Expire { before: Millis },
 }
 
@@ -135,8 +144,9 @@ pub(crate) struct TransactionState {
     pub(crate) status: Status,
     /// Counts the transactions of the producer id.
     pub(crate) number: u32,
-    /// The times of day at which the transaction was opened, and last changed.
+    /// The time of day at which the transaction was opened.
     pub(crate) opened_at: Millis,
+    /// As [`Transactions::changed_at`], at the last change of this id.
     changed_at: Millis,
     /// Both are empty unless the transaction is unfinished. The offsets are by group.
     pub(crate) partitions: BTreeSet<TopicPartition>,
@@ -152,6 +162,10 @@ pub(crate) struct Transactions {
     by_id: BTreeMap<Arc<str>, TransactionState>,
     /// The ids whose transactions are open or ending.
     unfinished: BTreeSet<Arc<str>>,
+    /// The time of day of the last change. It grows with each change even if the clock is set back,
+    /// because it decides which ids are forgotten first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    changed_at: Option<Millis>,
     /// A cache for [`Transactions::unfinished_len`], which `set` keeps up to date.
     #[serde(skip)]
     unfinished_len: OnceLock<usize>,
@@ -338,8 +352,21 @@ impl Transactions {
         *self.unfinished_len.get_or_init(sum)
     }
 
+    /// Like [`Transactions::set`], for a state that was read from the disk.
+    pub(crate) fn restore(&mut self, id: Arc<str>, transaction: Option<TransactionState>) {
+        let changed_at = transaction.as_ref().map(|it| it.changed_at);
+        self.changed_at = self.changed_at.max(changed_at);
+        self.set(id, transaction);
+    }
+
+    /// Returns the time for a change that was sent at the time of day `time`.
+    fn note_change(&mut self, time: Millis) -> Millis {
+        let next = self.changed_at.map_or(time, |last| last.saturating_add(1));
+        *self.changed_at.insert(next.max(time))
+    }
+
     /// Sets the state of an id. `None` forgets the id.
-    pub(crate) fn set(&mut self, id: Arc<str>, transaction: Option<TransactionState>) {
+    fn set(&mut self, id: Arc<str>, transaction: Option<TransactionState>) {
         if let Some(len) = self.unfinished_len.get_mut() {
             *len += transaction.as_ref().map_or(0, TransactionState::len);
             *len -= self.by_id.get(&id).map_or(0, TransactionState::len);
@@ -465,6 +492,9 @@ impl Coordinator {
                     );
                 }
                 changed.changed_at = *time;
+                if self.transaction_rules == TransactionRules::Present {
+                    changed.changed_at = self.transactions.note_change(*time);
+                }
                 self.set_transaction(id.clone(), Some(changed));
             }
             TransactionCommand::Expire { before } => {
@@ -493,6 +523,10 @@ impl Coordinator {
             TransactionAction::Init(init) => {
                 ensure_valid(id, init)?;
                 let Some(old) = old else {
+                    if init.current.is_some() && self.transaction_rules == TransactionRules::Present
+                    {
+                        return Err(forgotten_producer());
+                    }
                     self.make_room_for_id()?;
                     return Ok(Some(TransactionState::new(init)));
                 };
@@ -629,10 +663,20 @@ pub(crate) fn replaced_producer() -> Error {
     .because(Reason::OldProducerEpoch)
 }
 
+/// The error of a producer that asks for a new epoch, after its transactional id was forgotten.
+pub(crate) fn forgotten_producer() -> Error {
+    error!(
+        Fenced,
+        "the broker has forgotten which producer holds the transactional id, so another one may \
+         have replaced this one: build a new producer"
+    )
+    .because(Reason::OldProducerEpoch)
+}
+
 fn unknown_producer(producer: ProducerEpoch) -> Error {
     error!(
         Conflict,
-        "the transactional id has expired, or no longer belongs to producer {}", producer.id
+        "the transactional id was forgotten, or no longer belongs to producer {}", producer.id
     )
     .because(Reason::UnknownTransactionalProducer)
 }
@@ -654,7 +698,6 @@ fn wrong_state(problem: &str) -> Error {
 #[derive(Default)]
 pub(crate) struct TransactionTimers {
     deadlines: BTreeMap<Arc<str>, (TransactionKey, Status, Duration)>,
-    next_expiry: Duration,
 }
 
 impl TransactionTimers {
@@ -698,26 +741,9 @@ impl TransactionTimers {
         overdue
     }
 
-    /// Returns the command that forgets idle ids, if it is time for that and there are any.
-    pub(crate) fn take_expiry(
-        &mut self,
-        transactions: &Transactions,
-        now: Duration,
-        time_of_day: Timestamp,
-    ) -> Option<TransactionCommand> {
-        if now < self.next_expiry {
-            return None;
-        }
-        self.next_expiry = now + EXPIRY_INTERVAL;
-        let before = time_of_day.as_millis().saturating_sub(EXPIRY);
-        let has_expired = transactions.idle().any(|(time, _)| time < before);
-        has_expired.then_some(TransactionCommand::Expire { before })
-    }
-
-    /// When one of the two methods above may have a result.
-    pub(crate) fn next_deadline(&self) -> Duration {
-        let deadlines = self.deadlines.values().map(|(.., deadline)| *deadline);
-        deadlines.fold(self.next_expiry, Duration::min)
+    /// When [`TransactionTimers::take_overdue`] may have a result.
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
+        self.deadlines.values().map(|(.., at)| *at).min()
     }
 }
 
@@ -771,6 +797,36 @@ mod tests {
         apply(0, TransactionAction::Abort(key))?;
         apply(0, TransactionAction::Complete(key))?;
         apply(16, add(16))
+    }
+
+    #[test]
+    fn the_limit_of_ids_fences_the_producers_that_were_idle_longest() -> Result<()> {
+        let mut coordinator = Coordinator::default();
+        let mut init = |id: usize, token: usize, current| {
+            let command = TransactionCommand::Change {
+                id: id.to_string().into(),
+                // The clock is set back all the time.
+                time: -(token as Millis),
+                action: TransactionAction::Init(Init {
+                    token: token as i64,
+                    timeout: TIMEOUT_MAX,
+                    origin: Origin::Client,
+                    current,
+                }),
+                seen: None,
+            };
+            coordinator.apply_to_transactions(&command, &|_| None, 0)
+        };
+        (0..=IDS_MAX).try_for_each(|id| init(id, id, None))?;
+        let mut renew = |id: usize| {
+            let current = ProducerEpoch {
+                id: id as i64,
+                epoch: 0,
+            };
+            init(id, IDS_MAX + 1 + id, Some(current))
+        };
+        assert_eq!(renew(0).unwrap_err().kind(), crate::ErrorKind::Fenced);
+        renew(IDS_MAX - 1)
     }
 
     #[test]

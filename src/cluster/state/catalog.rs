@@ -3,8 +3,8 @@
 use crate::broker::{Broker, too_many_topics};
 
 use crate::cluster::balance::{REPLICATION_FACTOR, Racks, ReplicaSets};
-use crate::cluster::types::{BrokerInfo, Members};
-use crate::coordinator::{self, Coordinator, FactsOf, Millis, TopicFacts};
+use crate::cluster::types::{BrokerInfo, Members, TRANSACTION_RULES_LEVEL};
+use crate::coordinator::{self, Coordinator, FactsOf, Millis, TopicFacts, TransactionRules};
 use crate::replication::{INITIAL_SHARD_COUNT, SHARD_COUNT_MAX};
 use crate::settings::TopicDefinition;
 use crate::{Error, Result};
@@ -212,7 +212,12 @@ impl CatalogState {
     }
 
     pub(super) fn change_groups(&mut self, command: &coordinator::Command) -> Result<()> {
+        let rules = match self.level {
+            ..TRANSACTION_RULES_LEVEL => TransactionRules::Earlier,
+            _ => TransactionRules::Present,
+        };
         self.with_coordinator(|coordinator, facts_of, now| {
+            coordinator.transaction_rules = rules;
             coordinator.apply(command, facts_of, now)
         })
     }
