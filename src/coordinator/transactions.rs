@@ -151,6 +151,9 @@ pub(crate) struct TransactionState {
     /// Both are empty unless the transaction is unfinished. The offsets are by group.
     pub(crate) partitions: BTreeSet<TopicPartition>,
     pub(crate) offsets: BTreeMap<Arc<str>, BTreeMap<TopicPartition, Committed>>,
+    /// The id that each topic of `partitions` had when it was added.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    topic_ids: BTreeMap<Arc<str>, u128>,
     /// Set from [`TransactionAction::ConfirmOffsets`] until the transaction is complete.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     are_offsets_confirmed: bool,
@@ -188,6 +191,7 @@ impl TransactionState {
             changed_at: 0,
             partitions: BTreeSet::new(),
             offsets: BTreeMap::new(),
+            topic_ids: BTreeMap::new(),
             are_offsets_confirmed: false,
         }
     }
@@ -239,6 +243,7 @@ impl TransactionState {
     /// At least the bytes that the partitions and offsets take in the stored form.
     fn len(&self) -> usize {
         let mut len = self.partitions.iter().map(|it| it.topic.len() + 32).sum();
+        len += (self.topic_ids.keys().map(|it| it.len() + 24)).sum::<usize>();
         for (group, offsets) in &self.offsets {
             len += group.len() + 16;
             for (partition, committed) in offsets {
@@ -272,6 +277,20 @@ impl TransactionState {
             Status::Open => Ok(()),
             _ => Err(wrong_state("the producer has no open transaction")),
         }
+    }
+
+    /// Fails if a topic of the transaction was deleted, even if another one has its name now.
+    fn ensure_topics_exist(&self, facts_of: FactsOf<'_>) -> Result<()> {
+        for (name, id) in &self.topic_ids {
+            if facts_of(name).is_none_or(|topic| topic.id != *id) {
+                let error = error!(
+                    NotFound,
+                    "the transaction cannot be committed, because its topic {name} was deleted"
+                );
+                return Err(error.because(Reason::UnknownTopicOrPartition));
+            }
+        }
+        Ok(())
     }
 
     fn init(&mut self, init: &Init) -> Result<()> {
@@ -537,6 +556,13 @@ impl Coordinator {
                 new = self.transactions.held_by(id, *producer)?.clone();
                 new.open(time)?;
                 new.partitions.extend(partitions.iter().cloned());
+                if self.transaction_rules == TransactionRules::Present {
+                    for TopicPartition { topic, .. } in partitions {
+                        // No topic has the id 0, so a topic that is gone already fails the commit.
+                        let find_id = || facts_of(topic).map_or(0, |it| it.id);
+                        new.topic_ids.entry(topic.clone()).or_insert_with(find_id);
+                    }
+                }
             }
             TransactionAction::AddOffsets(producer, commit) => {
                 new = self.transactions.held_by(id, *producer)?.clone();
@@ -552,6 +578,9 @@ impl Coordinator {
             }
             TransactionAction::End(producer, outcome) => {
                 new = self.transactions.held_by(id, *producer)?.clone();
+                if new.status == Status::Open && *outcome == Outcome::Committed {
+                    new.ensure_topics_exist(facts_of)?;
+                }
                 new.end(*outcome)?;
             }
             TransactionAction::Abort(key) => {
@@ -582,6 +611,7 @@ impl Coordinator {
                 new = ending;
                 new.status = Status::Ended(marker.outcome);
                 new.partitions.clear();
+                new.topic_ids.clear();
                 new.offsets.clear();
                 new.are_offsets_confirmed = false;
             }
@@ -778,7 +808,8 @@ mod tests {
             coordinator.apply_to_transactions(&command, &|_| None, 0)
         };
         let producer = |id| ProducerEpoch { id, epoch: 0 };
-        let large = TopicPartition::from((&*"x".repeat(TRANSACTION_LEN_MAX - 32), 0));
+        // The name counts twice: for the partition, and for the id of the topic.
+        let large = TopicPartition::from((&*"x".repeat(TRANSACTION_LEN_MAX / 2 - 28), 0));
         let add = |id| TransactionAction::AddPartitions(producer(id), vec![large.clone()]);
         for token in 0..=16 {
             let init = Init {

@@ -297,7 +297,11 @@ pub(crate) async fn end_txn(call: Call, request: EndTxnRequest) -> EndTxnRespons
         let end = call.broker().end_transaction(&id, producer, outcome, epoch);
         coordination.run(end).await
     };
-    let error_code = fencing_code(&call, 2, &end.await);
+    let error_code = match fencing_code(&call, 2, &end.await) {
+        // A topic of the transaction was deleted. Java's producer would repeat the commit.
+        codes::UNKNOWN_TOPIC_OR_PARTITION if call.version >= 4 => codes::TRANSACTION_ABORTABLE,
+        code => code,
+    };
     message!(EndTxnResponse { error_code })
 }
 
