@@ -97,7 +97,7 @@ use budget::Blocked;
 use clock::{LogClock, MaintenanceTimer};
 use follow::Role;
 use parking_lot::{Mutex, MutexGuard};
-use producer_state::ProducerState;
+use producer_state::{Cut, ProducerState};
 use producers::Admission;
 use reserve::PAGE_LEN;
 use segments::{Extent, SegmentSet};
@@ -840,7 +840,8 @@ impl Log {
         Ok(())
     }
 
-    /// Removes the batch that holds the offset `from` and all later ones. Returns the new end.
+    /// Removes the batch that holds the offset `from` and all later ones, as [`Cut::plan`] says.
+    /// Returns the new end.
     pub(crate) fn truncate(&self, from: u64) -> Result<u64> {
         let mut upkeep = self.lock_upkeep_for_write()?;
         let start = self.bounds.start();
@@ -855,10 +856,16 @@ impl Log {
         }
         // Recovery relies on all records before the new end being on the disk.
         upkeep.sync()?;
-        let (segment, cut_at) = lookup::batch_at(self, from)?;
+        let (_, base_offset) = lookup::batch_at(self, from)?;
+        let cut = self.shared.with_files(|| Cut::plan(self, base_offset))?;
+        if cut.end >= self.bounds.end() {
+            return Ok(cut.end);
+        }
+        let (segment, cut_at) = lookup::batch_at(self, cut.end)?;
         self.ensure_intact_before(&segment, cut_at)?;
         let file = self.shared.with_files(|| upkeep.state.open())?;
         let exclusive = upkeep.restart(|state| {
+            cut.ensure_transactions_stay_whole(self)?;
             // If the process ends after this commit, the next open finishes the truncation.
             let committed = state.commit(&*file, |state| state.begin_truncation(cut_at));
             committed.map_err(|error| self.fail(error))

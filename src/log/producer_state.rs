@@ -202,6 +202,93 @@ fn visit_batches(
     Ok(())
 }
 
+/// Like [`visit_batches`], up to the end of the log.
+pub(super) fn visit_log(
+    log: &Log,
+    from: u64,
+    mut visit: impl FnMut(BatchRef<'_>) -> bool,
+) -> Result<()> {
+    let mut later = log.segments.base_offsets();
+    later.retain(|base_offset| *base_offset > from);
+    let mut goes_on = true;
+    for start in [from].into_iter().chain(later) {
+        visit_batches(log, start, |batch, _| {
+            goes_on = visit(batch);
+            goes_on
+        })?;
+        if !goes_on {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Where a truncation ends the log, and the transactions that are open there.
+pub(super) struct Cut {
+    pub(super) end: u64,
+    transactions: TransactionIndex,
+}
+
+impl Cut {
+    /// Plans to remove the records from the batch at `from` on. The markers at that place stay if
+    /// they end transactions that begin before it.
+    pub(super) fn plan(log: &Log, from: u64) -> Result<Self> {
+        let mut transactions = TransactionIndex::default();
+        if !log.producer_state.is_used() {
+            return Ok(Self {
+                end: from,
+                transactions,
+            });
+        }
+        let mut end = log.bounds.start();
+        visit_log(log, end, |batch| {
+            if batch.base_offset() >= from {
+                let has_records = !batch.is_control() && batch.count() > 0;
+                let is_next = batch.base_offset() <= end;
+                if has_records || !is_next || transactions.first_open().is_none() {
+                    return false;
+                }
+            } else if batch.base_offset() > end {
+                transactions.note_gap(end);
+            }
+            transactions.note(batch);
+            end = batch.next_offset();
+            true
+        })?;
+        Ok(Self {
+            end: end.max(from),
+            transactions,
+        })
+    }
+
+    /// Fails if the truncation would take the marker from records that stay, or records from a
+    /// transaction that can still be committed. The caller holds the writer lock.
+    pub(super) fn ensure_transactions_stay_whole(&self, log: &Log) -> Result<()> {
+        let (current, end) = (log.producer_state.current.lock(), self.end);
+        for (producer_id, first) in current.transactions.open() {
+            if current.producers.last_offset(producer_id) >= Some(end) {
+                bail!(
+                    Conflict,
+                    "a truncation at offset {end} would remove records of the transaction that is \
+                     open since offset {first}: end that transaction first"
+                );
+            }
+        }
+        let still_open = BTreeMap::from_iter(current.transactions.open());
+        let ended = self.transactions.open().filter(|(producer_id, first)| {
+            still_open.get(producer_id).is_none_or(|open| open > first)
+        });
+        if let Some(first) = ended.map(|(_, first)| first).min() {
+            bail!(
+                Conflict,
+                "a truncation at offset {end} would remove the end of the transaction that begins \
+                 at offset {first}: truncate there, or after the last record before its marker"
+            );
+        }
+        Ok(())
+    }
+}
+
 /// Handles batches that a replay has not found before the offset `end`.
 fn note_gap(log: &Log, state: &State, end: u64) -> Result<()> {
     // The writer empties files that it has replaced or deleted. The caller tries again.

@@ -168,6 +168,11 @@ impl Producers {
         })
     }
 
+    /// The base offset of a producer's last batch or marker.
+    pub(super) fn last_offset(&self, producer_id: i64) -> Option<u64> {
+        Some(self.0.get(&producer_id)?.last_offset)
+    }
+
     /// The first offset of a producer's open transaction.
     pub(crate) fn transaction_start(&self, producer_id: i64) -> Option<u64> {
         self.0.get(&producer_id)?.transaction_start

@@ -61,6 +61,11 @@ impl TransactionIndex {
         })
     }
 
+    /// The producer and the first offset of each open transaction.
+    pub(super) fn open(&self) -> impl Iterator<Item = (i64, u64)> {
+        self.open.iter().map(|(id, first)| (*id, *first))
+    }
+
     /// The first offset of the oldest open transaction.
     pub(super) fn first_open(&self) -> Option<u64> {
         self.open.values().copied().min()

@@ -554,7 +554,9 @@ impl Partition {
 
     /// Removes all records from the offset `from` on, and returns the new end.
     ///
-    /// The whole batch that contains `from` is removed, so the new end can be before `from`.
+    /// The whole batch that contains `from` is removed, so the new end can be before `from`. It
+    /// can also be after `from`, because the [transactions](crate::Transaction) of the records that
+    /// stay keep their markers.
     ///
     /// Later records get these offsets again. A receipt for a removed record fails with
     /// [`Conflict`](ErrorKind::Conflict), and so does the next flush of each producer. A reader
@@ -576,7 +578,9 @@ impl Partition {
     ///
     /// # Errors
     /// `OutOfRange` if the record is deleted, `Corrupt` if one before it in the same file is
-    /// damaged, or the file before. `Unsupported` in a cluster. `Poisoned` or `Io` if a write has
+    /// damaged, or the file before. `Conflict` if a transaction begins before `from` and has its
+    /// marker after a record that would be removed, or if an open one would lose records. The
+    /// message says where it begins. `Unsupported` in a cluster. `Poisoned` or `Io` if a write has
     /// failed. `Closed` or `ReadOnly` if this handle cannot write.
     pub fn truncate(&self, from: u64) -> Result<u64> {
         self.ensure_not_internal()?;

@@ -183,7 +183,8 @@ impl World {
                 }
                 94..98 if self.is_compacted => log.compact()?,
                 94..97 => {
-                    log.truncate(offset)?;
+                    // It is refused within a transaction.
+                    unless(ErrorKind::Conflict, log.truncate(offset))?;
                     self.forget_lost(log);
                 }
                 98 => {
