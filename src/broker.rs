@@ -18,6 +18,7 @@ mod journal;
 #[cfg(feature = "client")]
 mod remote;
 mod replicated;
+mod reserve;
 mod retention;
 mod safeguards;
 mod transaction_log;
@@ -119,6 +120,8 @@ impl BrokerOptions {
         /// At the limit, the oldest complete files are deleted, also before their retention is
         /// over. The retention `Forever` keeps them. If there is nothing to delete, appends fail
         /// with [`NoSpace`](ErrorKind::NoSpace).
+        ///
+        /// The end of a transaction may exceed the limit by up to 1 MiB.
         ///
         /// Each partition takes 20 KiB more for its metadata. To count their files, all partitions
         /// are opened together with the broker. Files that cannot be read are not counted. If the

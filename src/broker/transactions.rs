@@ -18,6 +18,7 @@
 //! The functions are `async`, because the task of a cluster must not block. On a broker that works
 //! alone they block instead, so that the calling thread does the syncs itself.
 
+use super::reserve::Reserve;
 use super::transaction_log::{TRANSACTIONS_TOPIC, TransactionLog};
 use super::{Broker, Inner};
 use crate::coordinator::{
@@ -56,6 +57,7 @@ pub(super) struct LocalTransactions {
     /// The directory has transactions that the coordinator does not know yet.
     is_unread: AtomicBool,
     timers: Mutex<Timers>,
+    pub(super) reserve: Reserve,
 }
 
 #[derive(Default)]
@@ -63,6 +65,8 @@ struct Timers {
     deadlines: TransactionTimers,
     /// The schedule has an entry for this time.
     planned: Option<Duration>,
+    /// The last run has failed, so the broker's health shows a fault.
+    has_failed: bool,
 }
 
 impl LocalTransactions {
@@ -72,6 +76,7 @@ impl LocalTransactions {
             log: Mutex::default(),
             is_unread: AtomicBool::new(false),
             timers: Mutex::default(),
+            reserve: Reserve::default(),
         })
     }
 
@@ -99,9 +104,6 @@ impl LocalTransactions {
         for (id, key) in &overdue {
             result = result.and(block_on(broker.end_overdue_transaction(id, *key)));
         }
-        if result.is_ok() && !overdue.is_empty() {
-            broker.monitor().succeeded(Activity::Commit);
-        }
         result
     }
 }
@@ -116,8 +118,10 @@ impl Work for LocalTransactions {
         }
         let now = broker.clock().now();
         self.timers.lock().planned.take_if(|due| *due <= now);
-        if let Err(error) = self.maintain(&broker, now) {
-            broker.monitor().failed(Activity::Commit, &error);
+        let result = self.maintain(&broker, now);
+        let had_failed = std::mem::replace(&mut self.timers.lock().has_failed, result.is_err());
+        if had_failed || result.is_err() {
+            broker.monitor().observe(Activity::Commit, &result);
         }
     }
 }
@@ -257,6 +261,11 @@ impl Broker {
         local.clone().run();
     }
 
+    fn fill_reserve(&self) {
+        // Transactions work without the reserve, and report a full disk themselves.
+        let _ = self.inner.transactions.reserve.fill(&*self.inner.directory);
+    }
+
     /// Reads the stored transactions, if there are any and that was not done.
     fn load_transactions(&self) -> Result<()> {
         self.check()?;
@@ -297,6 +306,12 @@ impl Broker {
     pub(crate) fn sync_transaction(&self, id: &str) -> Result<()> {
         let receipt = self.store_transactions(id)?;
         receipt.map_or(Ok(()), |receipt| receipt.wait().map(drop))
+    }
+
+    /// Like [`Broker::sync_transaction`], for a state that ends a transaction.
+    async fn sync_with_reserve(&self, id: &str) -> Result<()> {
+        self.with_reserve(|| async { self.sync_transaction(id) })
+            .await
     }
 
     /// Calls `read` under the lock of the coordinator. In a cluster, this broker may be behind.
@@ -347,6 +362,7 @@ impl Broker {
             }
             _ => None,
         };
+        let is_opening = matches!(action, TransactionAction::AddPartitions(..));
         let command = TransactionCommand::Change {
             id: id.clone(),
             time: self.clock().timestamp().as_millis(),
@@ -363,6 +379,9 @@ impl Broker {
             return receipt.await;
         }
         self.open_transaction_log()?;
+        if is_opening {
+            self.fill_reserve();
+        }
         let offsets = groups.submit_transaction(command)?;
         self.watch_transaction(id);
         offsets.wait()
@@ -437,7 +456,12 @@ impl Broker {
             }
         }
         let held = self.read_transactions(|all| all.get(id).map(|it| (it.token, it.producer)))?;
-        self.sync_transaction(id)?;
+        if attempts > 1 {
+            // This is the last step of a producer's abort.
+            self.sync_with_reserve(id).await?;
+        } else {
+            self.sync_transaction(id)?;
+        }
         match held {
             Some((holder, producer)) if holder == token => Ok(producer),
             _ => Err(replaced_producer()),
@@ -463,7 +487,7 @@ impl Broker {
         }
         let decision = TransactionAction::End(producer, outcome);
         self.change_transaction(id, decision, leader_epoch).await?;
-        self.sync_transaction(id)?;
+        self.sync_with_reserve(id).await?;
         if let Err(error) = self.finish_transaction(id).await {
             self.monitor().failed_once(Activity::Commit, &error);
         }
@@ -595,6 +619,10 @@ impl Broker {
 
     /// Takes the steps after the decision, if the transaction of `id` is ending.
     pub(crate) async fn finish_transaction(&self, id: &Arc<str>) -> Result<()> {
+        self.with_reserve(|| self.try_finish_transaction(id)).await
+    }
+
+    async fn try_finish_transaction(&self, id: &Arc<str>) -> Result<()> {
         let ending = self.read_transactions(|all| {
             let transaction = all.get(id)?;
             Some((transaction.marker()?, transaction.clone()))

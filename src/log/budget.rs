@@ -100,6 +100,18 @@ impl UnsyncedBudget {
     }
 }
 
+/// The space beyond `disk_bytes_max` during an [`Overdraft`]. No log grows by more in one step.
+const OVERDRAFT_BYTES: u64 = 1 << 20;
+
+/// Lets the logs exceed `disk_bytes_max` a little, until it is dropped.
+pub(crate) struct Overdraft<'a>(&'a SpaceBudget);
+
+impl Drop for Overdraft<'_> {
+    fn drop(&mut self) {
+        self.0.overdrafts.fetch_sub(1, Relaxed);
+    }
+}
+
 /// Counts the disk space of all segments, if `disk_bytes_max` is set.
 pub(super) struct SpaceBudget {
     /// An estimate that errs on the high side. The files are measured when it reaches the limit.
@@ -107,6 +119,7 @@ pub(super) struct SpaceBudget {
     /// The files of dropped logs, and of deleted topics that could not be removed. They keep their
     /// space until the next start.
     left_over: AtomicU64,
+    overdrafts: AtomicUsize,
     bytes_max: u64,
 }
 
@@ -115,7 +128,21 @@ impl SpaceBudget {
         Self {
             taken: AtomicU64::new(0),
             left_over: AtomicU64::new(0),
+            overdrafts: AtomicUsize::new(0),
             bytes_max,
+        }
+    }
+
+    pub(super) fn overdraw(&self) -> Overdraft<'_> {
+        self.overdrafts.fetch_add(1, Relaxed);
+        Overdraft(self)
+    }
+
+    /// The space that the files may take now.
+    fn limit(&self) -> u64 {
+        match self.overdrafts.load(Relaxed) {
+            0 => self.bytes_max,
+            _ => self.bytes_max.saturating_add(OVERDRAFT_BYTES),
         }
     }
 
@@ -132,16 +159,12 @@ impl SpaceBudget {
     }
 
     pub(super) fn has_room_for(&self, bytes: u64) -> bool {
-        self.taken().saturating_add(bytes) <= self.bytes_max
+        self.taken().saturating_add(bytes) <= self.limit()
     }
 
     /// Counts space that a file is about to take. Returns `false` if that would exceed the limit.
     pub(super) fn try_acquire(&self, bytes: u64) -> bool {
-        let add = |taken: u64| {
-            taken
-                .checked_add(bytes)
-                .filter(|sum| *sum <= self.bytes_max)
-        };
+        let add = |taken: u64| taken.checked_add(bytes).filter(|sum| *sum <= self.limit());
         !self.is_limited() || self.taken.fetch_update(Relaxed, Relaxed, add).is_ok()
     }
 

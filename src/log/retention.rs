@@ -78,9 +78,31 @@ pub(crate) fn expired_before(log: &Log, retention: Retention) -> Result<u64> {
         .max(log.bounds.start()))
 }
 
-/// Applies [`expired`] to the segments with these base offsets. The records of an open transaction
-/// stay, because no reader of committed records could have read them yet.
+/// Deletes all segments that the retention does not keep, also those of open transactions. This is
+/// the last way to make room for their markers.
+pub(super) fn apply_despite_transactions(log: &Log) -> Result<()> {
+    let upkeep = log.lock_upkeep_for_write()?;
+    let (end, bases) = (log.bounds.end(), log.segments.base_offsets());
+    let count = count_too_old(log, log.settings.get().retention, &bases);
+    drop(upkeep);
+    let before = bases.get(count).copied().unwrap_or(end);
+    log.delete_records(before).map(drop)
+}
+
+/// Like [`count_too_old`], but the records of an open transaction stay, because no reader of
+/// committed records could have read them yet.
 fn count_expired(log: &Log, retention: Retention, bases: &[u64]) -> usize {
+    let stable_count = match log.bounds.held_back_from() {
+        Some(stable) => bases
+            .partition_point(|base| *base <= stable)
+            .saturating_sub(1),
+        None => bases.len(),
+    };
+    count_too_old(log, retention, bases).min(stable_count)
+}
+
+/// Applies [`expired`] to the segments with these base offsets.
+fn count_too_old(log: &Log, retention: Retention, bases: &[u64]) -> usize {
     let active = log.writer.lock().active().cloned();
     let bytes = |base_offset: u64| match &active {
         // Space that is reserved for later records does not count.
@@ -94,13 +116,7 @@ fn count_expired(log: &Log, retention: Retention, bases: &[u64]) -> usize {
             ..first_facts(log, &bases[index..])?
         })
     };
-    let stable_count = match log.bounds.held_back_from() {
-        Some(stable) => bases
-            .partition_point(|base| *base <= stable)
-            .saturating_sub(1),
-        None => bases.len(),
-    };
-    expired(retention, log.time(), (0..bases.len()).map_while(facts)).min(stable_count)
+    expired(retention, log.time(), (0..bases.len()).map_while(facts))
 }
 
 /// The facts of the first of these segments. A damaged one gets the age of the next intact one.

@@ -5,8 +5,8 @@
 
 use crate::clock::Clock;
 use crate::disk::{Directory, Lock, WriteMode};
-use crate::health::Monitor;
-use crate::log::budget::{Blocked, FileBudget, SpaceBudget, UnsyncedBudget};
+use crate::health::{Activity, Monitor};
+use crate::log::budget::{Blocked, FileBudget, Overdraft, SpaceBudget, UnsyncedBudget};
 use crate::log::compaction::Pass;
 use crate::log::journal::{Journal, JournalView, PartitionKey};
 use crate::log::reader::Cursor;
@@ -221,6 +221,31 @@ impl Shared {
     /// Whether `disk_bytes_max` is set.
     pub(crate) fn limits_space(&self) -> bool {
         self.space.is_limited()
+    }
+
+    /// Lets the logs exceed `disk_bytes_max` a little, as long as the result lives.
+    pub(crate) fn overdraw_space(&self) -> Overdraft<'_> {
+        self.space.overdraw()
+    }
+
+    /// The logs that can be written, and whose readers an open transaction holds back.
+    pub(crate) fn logs_with_open_transactions(&self) -> Vec<Arc<Log>> {
+        let mut logs = self.logs();
+        logs.retain(|log| log.bounds.held_back_from().is_some() && !log.refuses_writes());
+        logs
+    }
+
+    /// Deletes the expired records that only open transactions keep. Returns whether there were any.
+    pub(crate) fn expire_despite_transactions(&self) -> bool {
+        let mut has_deleted = false;
+        for log in self.logs_with_open_transactions() {
+            let start = log.bounds.start();
+            if let Err(error) = retention::apply_despite_transactions(&log) {
+                log.health.failed_once(Activity::Retention, &error);
+            }
+            has_deleted |= log.bounds.start() > start;
+        }
+        has_deleted
     }
 
     /// The space that the files of these logs take. It is only measured if the space is limited.
