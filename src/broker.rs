@@ -14,6 +14,7 @@
 
 mod backend;
 mod groups;
+mod hanging;
 mod journal;
 #[cfg(feature = "client")]
 mod remote;
@@ -288,8 +289,11 @@ impl BrokerOptions {
         for error in failures {
             broker.monitor().failed_once(Activity::Deletion, &error);
         }
-        if has_transactions && is_alone {
-            broker.recover_transactions();
+        if is_alone {
+            if has_transactions {
+                broker.recover_transactions();
+            }
+            broker.watch_for_hanging();
         }
         broker.monitor().send_events();
         Ok(broker)

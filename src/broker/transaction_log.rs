@@ -40,7 +40,8 @@ impl TransactionLog {
     pub(super) fn open(partition: Partition) -> Result<(Self, Transactions)> {
         reopen_if_failed(&partition)?;
         let end = partition.all_appended();
-        let transactions = read_transactions(&partition)?;
+        let mut transactions = read_transactions(&partition)?;
+        transactions.retire_own_producers();
         let log = Self {
             partition,
             end,

@@ -44,8 +44,11 @@ use std::time::Duration;
 
 /// How often a new producer ends the transaction of an old one that keeps opening new ones.
 const INIT_ATTEMPTS_MAX: usize = 10;
-/// The pause before the transactions are read or stored again after an error.
-const LOG_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The pause before the timers try their work again after an error.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The longest time between two searches for hanging transactions.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The log and the timers of transactions, if the broker works alone.
 ///
@@ -87,24 +90,18 @@ impl LocalTransactions {
         }
     }
 
-    /// Ends the transactions that are overdue.
-    fn maintain(self: &Arc<Self>, broker: &Broker, now: Duration) -> Result<()> {
-        if let Err(error) = broker.load_transactions() {
-            self.plan(broker, &mut self.timers.lock(), now + LOG_RETRY_DELAY);
-            return Err(error);
-        }
+    /// Ends the transactions that are overdue or hanging.
+    fn maintain(&self, broker: &Broker, now: Duration) -> Result<()> {
+        broker.load_transactions()?;
         let mut timers = self.timers.lock();
         let groups = &broker.inner.groups;
         let overdue = groups.read_transactions(|all| timers.deadlines.take_overdue(all, now));
-        if let Some(next) = timers.deadlines.next_deadline() {
-            self.plan(broker, &mut timers, next);
-        }
         drop(timers);
         let mut result = Ok(());
         for (id, key) in &overdue {
             result = result.and(block_on(broker.end_overdue_transaction(id, *key)));
         }
-        result
+        result.and(broker.abort_all_hanging())
     }
 }
 
@@ -119,7 +116,17 @@ impl Work for LocalTransactions {
         let now = broker.clock().now();
         self.timers.lock().planned.take_if(|due| *due <= now);
         let result = self.maintain(&broker, now);
-        let had_failed = std::mem::replace(&mut self.timers.lock().has_failed, result.is_err());
+        let mut timers = self.timers.lock();
+        let had_failed = std::mem::replace(&mut timers.has_failed, result.is_err());
+        let next = match result {
+            Ok(()) => {
+                let deadline = timers.deadlines.next_deadline().unwrap_or(Duration::MAX);
+                deadline.min(now + SEARCH_INTERVAL)
+            }
+            Err(_) => now + RETRY_DELAY,
+        };
+        self.plan(&broker, &mut timers, next);
+        drop(timers);
         if had_failed || result.is_err() {
             broker.monitor().observe(Activity::Commit, &result);
         }
@@ -259,6 +266,22 @@ impl Broker {
             }
         }
         local.clone().run();
+        self.fill_reserve();
+    }
+
+    /// Lets the timers check each partition that is opened with open transactions. The coordinator
+    /// must know by now whether there is a log of transactions to read.
+    pub(super) fn watch_for_hanging(&self) {
+        let shared = &self.inner.shared;
+        let (local, upkeep) = (
+            Arc::downgrade(&self.inner.transactions),
+            self.upkeep().clone(),
+        );
+        let check = move || upkeep.add(Duration::ZERO, local.clone());
+        let check = shared.on_open_transactions.get_or_init(|| Box::new(check));
+        if !shared.logs_with_open_transactions().is_empty() {
+            check();
+        }
     }
 
     fn fill_reserve(&self) {
@@ -352,6 +375,13 @@ impl Broker {
             }
             _ => self.check().map(|()| &self.inner.groups)?,
         };
+        if let TransactionAction::AddPartitions(producer, partitions) = &action {
+            for partition in partitions {
+                if let Some(log) = self.partition_if_exists(partition)? {
+                    self.abort_hanging_of(producer.id, &log).await?;
+                }
+            }
+        }
         // If the catalog's leader runs no server, the coordinator can change within an epoch. So
         // what belongs to the open transaction also names it.
         let seen = match action {
@@ -657,7 +687,7 @@ impl Broker {
         let mut result = Ok(());
         let mut receipts = Vec::new();
         for partition in &transaction.partitions {
-            match self.partition_if_exists(partition) {
+            match self.open_for_marker(partition, marker).await {
                 Ok(Some(log)) => {
                     let level = Durability::Durable;
                     receipts.push(log.append_sealed(batch.clone(), level, Condition::None));
@@ -670,6 +700,22 @@ impl Broker {
             result = result.and(self.wait_for(receipt).await.map(drop));
         }
         result
+    }
+
+    /// Like [`Broker::partition_if_exists`], and makes sure that the marker commits no records of
+    /// an earlier epoch. A partition can have been restored since it was added to the transaction.
+    async fn open_for_marker(
+        &self,
+        partition: &TopicPartition,
+        marker: Marker,
+    ) -> Result<Option<Partition>> {
+        let log = self.partition_if_exists(partition)?;
+        if let Some(log) = &log
+            && !self.is_replicated()
+        {
+            self.abort_hanging_of(marker.producer_id, log).await?;
+        }
+        Ok(log)
     }
 
     /// `None` if the topic was deleted. A new topic with its name may have fewer partitions.

@@ -13,12 +13,14 @@ use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::router::Router;
 use crate::cluster::shard::{Shard, last_response};
 use crate::cluster::shards::Shards;
+use crate::cluster::state::State;
 use crate::cluster::state::shard::PartitionState;
 use crate::cluster::status::Statuses;
 use crate::cluster::tombstones::purge_tombstones;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{BrokerInfo, GROWTH_LEVEL, Types, on_disk};
 use crate::coordinator::{self, SessionTimers, TransactionTimers};
+use crate::error::unless;
 use crate::replication::{CATALOG, Command, Detached, SHARD_COUNT_MAX};
 use crate::{Error, ErrorKind, Result};
 use openraft::alias::InstantOf;
@@ -547,6 +549,10 @@ impl Controller {
                     "purge tombstones",
                     purge_tombstones(&self.context, &shard).await,
                 );
+                report(
+                    "find hanging transactions",
+                    self.abort_hanging(&shard).await,
+                );
                 report("transfer leadership", shard.spread_leaders().await);
             }
         }
@@ -603,6 +609,33 @@ impl Controller {
             self.context.spawn(async move {
                 let ended = broker.end_overdue_transaction(&id, key).await;
                 tasks.report(CATALOG, "end a transaction", ended);
+            });
+        }
+        Ok(())
+    }
+
+    /// Aborts the transactions that are open in a shard, and that the catalog does not know.
+    async fn abort_hanging(&self, shard: &Shard) -> Result<()> {
+        let find_open = |state: &State| {
+            let logs = state.shard.logs.iter();
+            let open = logs.map(|(key, log)| (*key, log.producers.describe_open()));
+            Vec::from_iter(open.filter(|(_, producers)| !producers.is_empty()))
+        };
+        let all = shard.machine.with_state(find_open).await;
+        let (broker, number) = (self.context.broker.upgrade()?, shard.number);
+        for ((topic_id, partition), open) in all {
+            let Some(name) = self.context.metadata.name(topic_id) else {
+                continue;
+            };
+            let topic = unless(ErrorKind::NotFound, broker.find_topic(&name))?;
+            let Some(topic) = topic.filter(|it| it.id() == topic_id) else {
+                continue;
+            };
+            let log = topic.open_partition(partition)?;
+            let (broker, tasks) = (broker.clone(), self.context.tasks.clone());
+            self.context.spawn(async move {
+                let aborted = broker.abort_hanging(&log, open).await;
+                tasks.report(number, "abort a hanging transaction", aborted);
             });
         }
         Ok(())

@@ -22,11 +22,11 @@ use crate::coordinator::{
 use crate::disk::Directory;
 use crate::error::unless;
 use crate::group::replace_stored_offsets;
-use crate::log::{OffsetQuery, ProducerDescription, Purges};
+use crate::log::{OffsetQuery, Purges};
 use crate::partition::{Condition, Partition};
 use crate::receipt::Durability;
 use crate::record::{
-    BatchRef, FRAME_LEN, Marker, Outcome, Revision, SealedBatch, Timestamp, TopicPartition, place,
+    BatchRef, FRAME_LEN, Outcome, Revision, SealedBatch, Timestamp, TopicPartition, place,
 };
 use crate::replication::{CATALOG, Command};
 use crate::schedule::Maintenance;
@@ -536,8 +536,7 @@ fn is_being_committed(transaction: &TransactionState) -> bool {
 /// as committed.
 fn end_transactions(broker: &Broker, log: &Partition, all: &Transactions) -> Result<usize> {
     let mut aborted_count = 0;
-    let is_open = |producer: &ProducerDescription| producer.transaction_start.is_some();
-    for producer in log.producers()?.into_iter().filter(is_open) {
+    for producer in log.open_transactions()? {
         let is_committed = all.unfinished().any(|(_, transaction)| {
             is_being_committed(transaction)
                 && transaction.producer.id == producer.id
@@ -545,16 +544,11 @@ fn end_transactions(broker: &Broker, log: &Partition, all: &Transactions) -> Res
                 && producer.last_transaction < Some(transaction.number)
         });
         aborted_count += usize::from(!is_committed);
-        let marker = Marker {
-            producer_id: producer.id,
-            producer_epoch: producer.epoch,
-            transaction: producer.last_transaction.map_or(0, |last| last + 1),
-            outcome: if is_committed {
-                Outcome::Committed
-            } else {
-                Outcome::Aborted
-            },
-        };
+        let marker = producer.marker(if is_committed {
+            Outcome::Committed
+        } else {
+            Outcome::Aborted
+        });
         let batch = SealedBatch::marker(marker, broker.clock().timestamp());
         log.append_sealed(batch, Durability::Written, Condition::None)
             .wait()?;

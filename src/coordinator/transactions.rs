@@ -157,6 +157,9 @@ pub(crate) struct TransactionState {
     /// Set from [`TransactionAction::ConfirmOffsets`] until the transaction is complete.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     are_offsets_confirmed: bool,
+    /// See [`Transactions::retire_own_producers`].
+    #[serde(skip)]
+    is_retired: bool,
 }
 
 /// All transactional ids.
@@ -193,6 +196,7 @@ impl TransactionState {
             offsets: BTreeMap::new(),
             topic_ids: BTreeMap::new(),
             are_offsets_confirmed: false,
+            is_retired: false,
         }
     }
 
@@ -221,10 +225,11 @@ impl TransactionState {
         current.is_none_or(|it| it == self.producer || Some(it) == self.previous)
     }
 
-    /// Whether the next [`Init`] changes the producer id, because epochs or numbers run out.
+    /// Whether the next [`Init`] changes the producer id: it is retired, or epochs or numbers run
+    /// out.
     pub(crate) fn needs_new_producer_id(&self) -> bool {
         // An abort needs one more epoch.
-        self.producer.epoch >= i16::MAX - 1 || self.number > NUMBER_MAX / 2
+        self.is_retired || self.producer.epoch >= i16::MAX - 1 || self.number > NUMBER_MAX / 2
     }
 
     /// The marker that the partitions need, while the transaction is ending.
@@ -376,6 +381,15 @@ impl Transactions {
         let changed_at = transaction.as_ref().map(|it| it.changed_at);
         self.changed_at = self.changed_at.max(changed_at);
         self.set(id, transaction);
+    }
+
+    /// Gives new producer ids to the successors of the producers that ran in the broker's last
+    /// process. The stored states may be older than the partitions, after a restore or a repair.
+    /// The partitions would then refuse the epochs and numbers that follow from these states.
+    pub(crate) fn retire_own_producers(&mut self) {
+        for transaction in self.by_id.values_mut() {
+            transaction.is_retired = transaction.origin == Origin::Broker;
+        }
     }
 
     /// Returns the time for a change that was sent at the time of day `time`.

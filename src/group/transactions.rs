@@ -30,7 +30,6 @@ impl Groups {
     }
 
     /// A receipt that is done when this broker knows all changes that were acknowledged before.
-    #[cfg(feature = "kafka")]
     pub(crate) fn barrier(self: &Arc<Self>) -> Result<Receipt<()>> {
         self.submit_for_receipt(Command::Barrier)
     }

@@ -176,7 +176,17 @@ impl Log {
         });
         log.load_at_open()?;
         shared.add_log(&log);
+        log.announce_open_transactions();
         Ok(log)
+    }
+
+    /// Lets the broker check the transactions that a recovery has found open.
+    fn announce_open_transactions(&self) {
+        if self.bounds.held_back_from().is_some()
+            && let Some(announce) = self.shared.on_open_transactions.get()
+        {
+            announce();
+        }
     }
 
     fn recover_at_open(&self) -> Result<()> {
@@ -311,6 +321,7 @@ impl Log {
         drop(upkeep);
         let new_end = report.log_end_offset;
         self.announce_recovery(report);
+        self.announce_open_transactions();
         if new_end < old_end {
             queue_event!(
                 warn,
@@ -873,6 +884,7 @@ impl Log {
         drop(exclusive);
         drop(upkeep);
         self.bounds.wake_all();
+        self.announce_open_transactions();
         self.close_files_when_idle();
         Ok(cut_at)
     }

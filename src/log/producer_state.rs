@@ -412,6 +412,11 @@ impl ProducerState {
         self.current.lock().producers.describe()
     }
 
+    /// As [`Producers::describe_open`].
+    pub(crate) fn describe_open(&self) -> Vec<ProducerDescription> {
+        self.current.lock().producers.describe_open()
+    }
+
     /// The offset for [`ProducerState::forget_before`] at the time `now` of the log's clock.
     /// `None`: nothing is old enough.
     pub(crate) fn expired_before(&self, now: u32) -> Option<u64> {

@@ -9,7 +9,7 @@
 
 use crate::Result;
 use crate::error::Reason;
-use crate::record::{BatchProducer, BatchRef, Marker};
+use crate::record::{BatchProducer, BatchRef, Marker, Outcome};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -179,22 +179,46 @@ impl Producers {
     }
 
     pub(crate) fn describe(&self) -> Vec<ProducerDescription> {
-        let describe = |(&id, known): (&i64, &Producer)| ProducerDescription {
-            id,
-            epoch: known.epoch,
-            last_sequence: known
-                .batches
-                .back()
-                .map(|&(sequence, _, count)| sequence_after(sequence, count - 1)),
-            last_timestamp: known.last_timestamp,
-            last_transaction: known.ended.map(|(transaction, _)| transaction),
-            transaction_start: known.transaction_start,
-        };
-        self.0.iter().map(describe).collect()
+        let all = self.0.iter();
+        all.map(|(id, known)| known.describe(*id)).collect()
+    }
+
+    /// The producers that have an open transaction.
+    pub(crate) fn describe_open(&self) -> Vec<ProducerDescription> {
+        let open = self.0.iter().filter(|it| it.1.transaction_start.is_some());
+        open.map(|(id, known)| known.describe(*id)).collect()
+    }
+}
+
+impl ProducerDescription {
+    /// A marker for the producer's open transaction, whose own number no batch tells.
+    ///
+    /// It has the lowest number that the transaction can have. So if that transaction has ended by
+    /// the time of the append, the marker is a duplicate, and does not end the next one.
+    pub(crate) fn marker(&self, outcome: Outcome) -> Marker {
+        Marker {
+            producer_id: self.id,
+            producer_epoch: self.epoch,
+            transaction: self.last_transaction.map_or(0, |last| last + 1),
+            outcome,
+        }
     }
 }
 
 impl Producer {
+    fn describe(&self, id: i64) -> ProducerDescription {
+        let last_batch = self.batches.back();
+        ProducerDescription {
+            id,
+            epoch: self.epoch,
+            last_sequence: last_batch
+                .map(|&(sequence, _, count)| sequence_after(sequence, count - 1)),
+            last_timestamp: self.last_timestamp,
+            last_transaction: self.ended.map(|(transaction, _)| transaction),
+            transaction_start: self.transaction_start,
+        }
+    }
+
     fn can_be_forgotten(&self) -> bool {
         self.transaction_start.is_none()
     }
@@ -312,7 +336,7 @@ pub(crate) fn sequence_after(sequence: i32, count: u32) -> i32 {
 mod tests {
     use super::*;
     use crate::log::producer_state::tests::{idempotent, marker, transactional};
-    use crate::record::{Outcome, SealedBatch};
+    use crate::record::SealedBatch;
 
     /// A partition that only gives out offsets.
     #[derive(Default)]

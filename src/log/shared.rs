@@ -111,6 +111,8 @@ pub(crate) struct Shared {
     pub(crate) journal_view: OnceLock<JournalView>,
     /// Called with the offsets that a log has deleted, while its locks are held.
     pub(crate) on_deletion: OnceLock<OnDeletion>,
+    /// Called when a log has found open transactions in its files. It must not block.
+    pub(crate) on_open_transactions: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// One log at a time is compacted, because the keys take much memory.
     pub(super) compaction: Mutex<Option<Pass>>,
     /// Held while space is freed, so that several blocked threads do not delete one file each.
@@ -150,6 +152,7 @@ impl Shared {
             journal: OnceLock::new(),
             journal_view: OnceLock::new(),
             on_deletion: OnceLock::new(),
+            on_open_transactions: OnceLock::new(),
             compaction: Mutex::default(),
             freeing: Mutex::default(),
         })

@@ -975,6 +975,17 @@ impl Partition {
             Ok(log.producer_state.describe())
         })
     }
+
+    /// Like [`Partition::producers`], but only those with an open transaction.
+    pub(crate) fn open_transactions(&self) -> Result<Vec<ProducerDescription>> {
+        self.with_log(|log| {
+            log.refresh()?;
+            Ok(match log.bounds.held_back_from() {
+                Some(_) => log.producer_state.describe_open(),
+                None => Vec::new(),
+            })
+        })
+    }
 }
 
 /// Opening and closing.
