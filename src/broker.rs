@@ -986,6 +986,7 @@ impl Broker {
         for monitor in partitions.chain(self.monitor().task_monitors()) {
             health.include(monitor.snapshot());
         }
+        health.ongoing.extend(self.late_transactions());
         health
     }
 

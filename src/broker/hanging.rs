@@ -10,12 +10,17 @@
 use super::Broker;
 use crate::Result;
 use crate::coordinator::{Status, Transactions};
-use crate::health::queue_event;
+use crate::health::{Activity, Failure, queue_event};
 use crate::log::ProducerDescription;
 use crate::partition::{Condition, Partition};
 use crate::receipt::Durability;
-use crate::record::{Outcome, SealedBatch, TopicPartition};
+use crate::record::{Outcome, SealedBatch, Timestamp, TopicPartition};
 use crate::wait::block_on;
+use std::time::Duration;
+
+/// A transaction is a fault if it is unfinished this long after its timeout. This allows for a
+/// restart, after which the timeout begins anew, and for clocks that differ.
+const LATE_AFTER: Duration = Duration::from_secs(300);
 
 /// Whether the open transaction of a producer in a partition is none of the unfinished ones.
 ///
@@ -33,6 +38,28 @@ fn is_hanging(all: &Transactions, partition: &TopicPartition, open: &ProducerDes
 }
 
 impl Broker {
+    /// A fault for each transaction that should have ended long ago, whatever has prevented that.
+    pub(super) fn late_transactions(&self) -> Vec<Failure> {
+        let now = self.clock().timestamp();
+        self.inner.groups.read_transactions(|all| {
+            let late = all.unfinished().filter_map(|(id, transaction)| {
+                let opened_at = Timestamp::from_millis(transaction.opened_at);
+                let timeout = transaction.timeout;
+                (now > opened_at + (timeout + LATE_AFTER)).then(|| Failure {
+                    activity: Activity::Commit,
+                    partition: transaction.partitions.first().cloned(),
+                    error: error!(
+                        Unavailable,
+                        "transaction {id} has held up readers since {opened_at}, although its \
+                         timeout is {timeout:?}"
+                    ),
+                    time: now,
+                })
+            });
+            late.collect()
+        })
+    }
+
     /// Aborts the hanging transactions in all partitions that are open. The broker works alone.
     pub(super) fn abort_all_hanging(&self) -> Result<()> {
         let mut result = Ok(());
