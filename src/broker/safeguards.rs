@@ -151,7 +151,18 @@ impl Broker {
         if self.is_remote() || self.is_read_only() {
             return Ok(false);
         }
-        Ok(self.topology().definition(self, group)?.is_some())
+        match self.topology().definition(self, group) {
+            // Each process has a topic of checkpoints, so other groups need no definitions.
+            Err(error) if error.kind() == ErrorKind::Corrupt => {
+                let name = checkpoints_topic(group);
+                let is_missing = |error: Error| error.kind() == ErrorKind::NotFound;
+                if check_name(&name).is_err() || self.topic(&name).is_err_and(is_missing) {
+                    return Ok(false);
+                }
+                Err(error)
+            }
+            definition => Ok(definition?.is_some()),
+        }
     }
 
     /// The processes whose definitions meet a condition.

@@ -5,9 +5,10 @@
 
 use crate::coordinator::{TransactionState, Transactions};
 use crate::group::Groups;
-use crate::partition::Partition;
+use crate::health::{Activity, Monitor};
+use crate::partition::{KeyedChecksum, Partition};
 use crate::receipt::{Appended, Durability, Receipt};
-use crate::record::{Batch, Record, RecordRef};
+use crate::record::RecordRef;
 use crate::settings::{Compaction, TopicOptions};
 use crate::{Error, ErrorKind, Result};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +28,7 @@ pub(super) struct TransactionLog {
     unstored: BTreeSet<Arc<str>>,
     /// The last record of each id, as long as it may not be durable.
     unsynced: BTreeMap<Arc<str>, Appended>,
+    checksum: KeyedChecksum,
 }
 
 impl TransactionLog {
@@ -36,19 +38,36 @@ impl TransactionLog {
             .compaction(Compaction::ByKey(Duration::from_secs(86_400)))
     }
 
-    /// Opens the log, and returns what it has.
-    pub(super) fn open(partition: Partition) -> Result<(Self, Transactions)> {
+    /// Opens the log, and gives the coordinator what it has.
+    pub(super) fn open(partition: Partition, groups: &Groups, monitor: &Monitor) -> Result<Self> {
         reopen_if_failed(&partition)?;
         let end = partition.all_appended();
-        let mut transactions = read_transactions(&partition)?;
+        let mut checksum = KeyedChecksum::default();
+        let (mut transactions, is_damaged) = read(&partition, &mut checksum)?;
         transactions.retire_own_producers();
-        let log = Self {
+        groups.replace_transactions(transactions);
+        let mut log = Self {
             partition,
             end,
             unstored: BTreeSet::new(),
             unsynced: BTreeMap::new(),
+            checksum,
         };
-        Ok((log, transactions))
+        if is_damaged && let Err(error) = log.rewrite(groups) {
+            monitor.failed_once(Activity::Deletion, &error);
+        }
+        Ok(log)
+    }
+
+    /// Appends all states again, and deletes the earlier records. Otherwise damage among those
+    /// would stop the compaction and the backups.
+    fn rewrite(&mut self, groups: &Groups) -> Result<()> {
+        let start = self.end.next_offset;
+        self.partition.roll_segment()?;
+        self.unstored = groups.read_transactions(|all| all.iter().map(|it| it.0.clone()).collect());
+        self.store(groups, "")?;
+        self.partition.wait_durable(&self.end, None)?;
+        self.partition.delete_here(start).map(drop)
     }
 
     /// Appends all changes. The receipt is done when those of `id` are durable. Without one, they
@@ -71,10 +90,9 @@ impl TransactionLog {
 
         while let Some(changed) = self.unstored.first().cloned() {
             let value = groups.read_transactions(|all| all.get(&changed).map(encode));
-            let record = value.as_ref().map_or(Record::tombstone(), Record::new);
-            let mut batch = Batch::unlimited();
-            batch.push(&record.key(changed.as_bytes()));
-            let appended = partition.store(&mut batch, None)?;
+            let (key, value) = (changed.as_bytes(), value.as_deref());
+            let appended = partition.store(&mut self.checksum.batch(key, value), None)?;
+            self.checksum.note(key, value);
             self.end.next_offset = appended.next_offset;
             self.unstored.remove(&changed);
             self.unsynced.insert(changed, appended);
@@ -92,18 +110,24 @@ fn reopen_if_failed(partition: &Partition) -> Result<()> {
     Ok(())
 }
 
-/// Syncs the log, and reads the last state of each id.
+/// Syncs the log unless another process writes it, and reads the last state of each id.
 pub(crate) fn read_transactions(partition: &Partition) -> Result<Transactions> {
-    // A process that was killed may have left a decision that a power cut could still take back.
-    partition.wait_durable(&partition.all_appended(), None)?;
-    let mut transactions = Transactions::default();
-    for records in partition.read(partition.log_start_offset()) {
-        for record in &records? {
-            let (id, transaction) = decode_transaction(&record)?;
-            transactions.restore(id, transaction);
-        }
+    read(partition, &mut KeyedChecksum::default()).map(|(transactions, _)| transactions)
+}
+
+/// Like [`read_transactions`], and returns whether there is damage that later records have replaced.
+fn read(partition: &Partition, checksum: &mut KeyedChecksum) -> Result<(Transactions, bool)> {
+    if !partition.is_read_only() {
+        // A process that was killed may have left a decision that a power cut could take back.
+        partition.wait_durable(&partition.all_appended(), None)?;
     }
-    Ok(transactions)
+    let mut transactions = Transactions::default();
+    let is_damaged = checksum.read(partition, partition.log_start_offset(), |record| {
+        let (id, transaction) = decode_transaction(record)?;
+        transactions.restore(id, transaction);
+        Ok(())
+    })?;
+    Ok((transactions, is_damaged))
 }
 
 fn encode(transaction: &TransactionState) -> Vec<u8> {

@@ -28,7 +28,7 @@ use crate::coordinator::{
 use crate::error::{Reason, unless};
 use crate::health::Activity;
 use crate::log::OffsetQuery;
-use crate::partition::{Condition, Partition};
+use crate::partition::{Condition, Partition, with_repair_advice};
 use crate::receipt::{Durability, Receipt};
 use crate::record::{Marker, Outcome, SealedBatch, TopicPartition};
 use crate::schedule::Work;
@@ -309,9 +309,9 @@ impl Broker {
         let topic = self.ensure_internal(TRANSACTIONS_TOPIC, TransactionLog::topic_options())?;
         let mut log = local.log.lock();
         if log.is_none() {
-            let (opened, transactions) = TransactionLog::open(topic.open_partition(0)?)?;
-            self.inner.groups.replace_transactions(transactions);
-            *log = Some(opened);
+            let open = |log| TransactionLog::open(log, &self.inner.groups, self.monitor());
+            let opened = topic.open_partition(0).and_then(open);
+            *log = Some(opened.map_err(|error| with_repair_advice(TRANSACTIONS_TOPIC, error))?);
             local.is_unread.store(false, Ordering::Release);
         }
         Ok(())

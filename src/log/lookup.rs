@@ -2,6 +2,7 @@
 
 use crate::error::unless;
 use crate::log::follow::RETRIES_MAX;
+use crate::log::producer_state::visit_log;
 use crate::log::{Log, LogReader, SegmentFacts};
 use crate::receipt::Durability;
 use crate::record::{Isolation, Records, Timestamp};
@@ -28,6 +29,16 @@ pub(super) fn batch_at(log: &Log, offset: u64) -> Result<(Arc<Segment>, u64)> {
     } else {
         Err(Frames::new(good_end).damage(&segment, offset).into())
     }
+}
+
+/// The base offset of the first batch that begins after `offset` and is not damaged.
+pub(crate) fn good_batch_after(log: &Log, offset: u64) -> Result<Option<u64>> {
+    let mut found = None;
+    visit_log(log, offset, |batch| {
+        found = Some(batch.base_offset()).filter(|base_offset| *base_offset > offset);
+        found.is_none()
+    })?;
+    Ok(found)
 }
 
 /// The last record that a reader sees.

@@ -4,12 +4,14 @@
 //! process writes, or it is [`Routed`] to the party that gives out its offsets. Nothing below this
 //! module knows of routes, and nothing above it knows where the records are.
 
+mod keyed;
 mod options;
 mod reader;
 mod routed;
 mod segment;
 
 pub(crate) use crate::record::Condition;
+pub(crate) use keyed::{KeyedChecksum, with_repair_advice};
 pub use options::PartitionOptions;
 pub use reader::Reader;
 #[cfg(any(feature = "cluster", feature = "client"))]

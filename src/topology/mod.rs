@@ -19,9 +19,9 @@ pub(crate) use checkpoint::{
 
 use crate::error::unless;
 use crate::log::INTERNAL_PREFIX;
-use crate::partition::{Condition, Partition};
+use crate::partition::{Condition, KeyedChecksum, Partition, with_repair_advice};
 use crate::receipt::Durability;
-use crate::record::{Batch, Compression, Record, RecordBuf, Timestamp, TopicPartition};
+use crate::record::{Batch, Compression, Timestamp, TopicPartition};
 use crate::settings::TopicOptions;
 use crate::topic::Topic;
 use crate::wait::Watermark;
@@ -132,6 +132,7 @@ struct Processes {
     entries: BTreeMap<String, Entry>,
     /// The offset up to which the definitions were read.
     end: u64,
+    checksum: KeyedChecksum,
 }
 
 struct Entry {
@@ -158,8 +159,12 @@ impl Topology {
         let mut processes = self.processes.lock();
         if processes.is_none() {
             let mut stored = Processes::default();
-            if let Some(log) = definitions_log(topics)? {
-                stored.read(&log)?;
+            let read = |log: Option<_>| log.map_or(Ok(()), |log| stored.read(&log));
+            match definitions_log(topics).and_then(read) {
+                Err(error) if !topics.is_replicated() => {
+                    return Err(with_repair_advice(DEFINITIONS_TOPIC, error));
+                }
+                result => result?,
             }
             *processes = Some(stored);
         }
@@ -417,14 +422,15 @@ enum Role {
 impl Processes {
     /// Reads the definitions that follow those which are known.
     fn read(&mut self, log: &Partition) -> Result<()> {
-        for records in log.read(self.end) {
-            for record in &records? {
-                let name = String::from_utf8_lossy(record.key().unwrap_or_default());
-                self.set(&name, record.json()?);
-                self.end = record.offset() + 1;
-            }
-        }
-        Ok(())
+        let mut checksum = std::mem::take(&mut self.checksum);
+        let read = checksum.read(log, self.end, |record| {
+            let name = String::from_utf8_lossy(record.key().unwrap_or_default());
+            self.set(&name, record.json()?);
+            self.end = record.offset() + 1;
+            Ok(())
+        });
+        self.checksum = checksum;
+        read.map(drop)
     }
 
     /// Reads the definitions that other brokers have stored, and returns whether there were any. If
@@ -451,7 +457,12 @@ impl Processes {
             let old = self.entries.get(name).map(|it| it.definition.clone());
             let stored = change(old.clone()).and_then(|new| {
                 if new != old {
-                    self.end = write(topics, name, new.as_ref(), self.end)?;
+                    let encode =
+                        |it| serde_json::to_vec(it).expect("it has only texts and numbers");
+                    let value = new.as_ref().map(encode);
+                    let (key, value) = (name.as_bytes(), value.as_deref());
+                    self.end = write(topics, self.checksum.batch(key, value), self.end)?;
+                    self.checksum.note(key, value);
                     self.set(name, new);
                 }
                 Ok(())
@@ -659,19 +670,9 @@ fn definitions_log(topics: &dyn Topics) -> Result<Option<Partition>> {
 
 /// Appends a definition or its tombstone, waits until that is durable, and returns the new end. In
 /// a cluster, it fails with `Conflict` unless the log ends at `end`.
-fn write(
-    topics: &dyn Topics,
-    name: &str,
-    definition: Option<&Definition>,
-    end: u64,
-) -> Result<u64> {
+fn write(topics: &dyn Topics, mut batch: Batch, end: u64) -> Result<u64> {
     let topic = topics.ensure_internal(DEFINITIONS_TOPIC, TopicOptions::new())?;
     let log = topic.partition(0)?;
-    let mut batch = Batch::unlimited();
-    match definition {
-        Some(definition) => batch.push(&RecordBuf::json(definition)?.key(name)),
-        None => batch.push(&Record::tombstone().key(name)),
-    }
     let stored = if log.is_replicated() {
         let sealed = log.seal_batch(&mut batch, Compression::None)?;
         log.append_sealed(sealed, Durability::Durable, Condition::EndsAt(end))
