@@ -33,6 +33,7 @@ pub(crate) use backend::Leadership;
 pub(crate) use backend::QuorumMember;
 pub(crate) use backend::{Backend, Leaders};
 pub(crate) use groups::{GroupBackend, Membership};
+pub use hanging::OpenTransaction;
 #[cfg(any(feature = "cluster", feature = "client"))]
 pub(crate) use replicated::WeakBroker;
 pub(crate) use replicated::{CATALOG_COPY, CLUSTER_DIRECTORY, Peers};

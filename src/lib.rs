@@ -199,7 +199,7 @@ mod typed;
 mod wait;
 
 pub use backup::BackupReport;
-pub use broker::{Broker, BrokerOptions};
+pub use broker::{Broker, BrokerOptions, OpenTransaction};
 pub use clock::Clock;
 pub use consumer::{Consumer, ConsumerOptions, Delivery, Rebalance, RecordStream, Reset, StartAt};
 pub use coordinator::CommittedOffset;

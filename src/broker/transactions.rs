@@ -20,7 +20,7 @@
 
 use super::reserve::Reserve;
 use super::transaction_log::{TRANSACTIONS_TOPIC, TransactionLog};
-use super::{Broker, Inner};
+use super::{Broker, Inner, OpenTransaction};
 use crate::coordinator::{
     Command, Commit, Init, Origin, ProducerEpoch, Status, TransactionAction, TransactionCommand,
     TransactionKey, TransactionState, TransactionTimers, Transactions, replaced_producer,
@@ -164,6 +164,9 @@ pub(crate) trait TransactionBackend: Send + Sync {
 
     /// Commits the open transaction. Only an error with a reason says that it was refused.
     fn commit(&self, holder: Holder<'_>) -> Result<()>;
+
+    /// As [`Broker::open_transactions`], in any order.
+    fn list(&self, broker: &Broker) -> Result<Vec<OpenTransaction>>;
 }
 
 /// A producer that was given a transactional id.
@@ -244,6 +247,10 @@ impl TransactionBackend for OwnTransactions {
         }: Holder<'_>,
     ) -> Result<()> {
         block_on(broker.end_transaction(id, producer, Outcome::Committed, None))
+    }
+
+    fn list(&self, broker: &Broker) -> Result<Vec<OpenTransaction>> {
+        broker.list_own_transactions()
     }
 }
 

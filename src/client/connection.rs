@@ -79,6 +79,8 @@ apis! {
     AddOffsetsToTxnRequest          3  Repeatable,
     TxnOffsetCommitRequest          3  Repeatable,
     EndTxnRequest                   3  Repeatable,
+    ListTransactionsRequest         0  None,
+    DescribeTransactionsRequest     0  None,
 }
 
 /// A socket whose reads and writes fail after a deadline.

@@ -1,5 +1,6 @@
 //! Lists, describes and deletes the groups of a coordinator in another process.
 
+use crate::client::connection::Api;
 use crate::client::errors::{check, check_with, only};
 use crate::client::groups::{Stability, fetch_offsets};
 use crate::client::network::{Network, Target};
@@ -21,21 +22,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// The names of all groups, in sorted order. Each broker lists those that it coordinates.
+/// The names of all groups, in sorted order.
 pub(super) fn names(network: &Network) -> Result<Vec<String>> {
+    list_at_coordinators(network, &ListGroupsRequest::default(), |response| {
+        check(response.error_code)?;
+        let groups = response.groups.iter();
+        Ok(groups.map(|it| it.group_id.to_string()).collect())
+    })
+}
+
+/// Asks each broker for the names of what it coordinates, and returns all of them in sorted order.
+pub(super) fn list_at_coordinators<R: Api>(
+    network: &Network,
+    request: &R,
+    read: impl Fn(R::Response) -> Result<Vec<String>>,
+) -> Result<Vec<String>> {
     let started = Instant::now();
     network.retry(started, || {
         network.metadata(Target::Any, Some(&[]))?;
         let mut names = BTreeSet::new();
         let mut failures = BTreeMap::new();
         for node in network.nodes() {
-            let listed = network.call(
-                Target::Node(node),
-                &ListGroupsRequest::default(),
-                |response| check(response.error_code).map(|()| response.groups),
-            );
-            match listed {
-                Ok(groups) => names.extend(groups.iter().map(|it| it.group_id.to_string())),
+            match network.call(Target::Node(node), request, &read) {
+                Ok(listed) => names.extend(listed),
                 Err(error) if network.is_overdue(started) => return Err(error),
                 Err(error) => drop(failures.insert(node, error)),
             }

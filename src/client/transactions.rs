@@ -1,8 +1,9 @@
 //! The requests of a transactional producer, in the protocol from before KIP-890.
 
-use crate::broker::{Broker, Holder, TransactionBackend};
+use crate::broker::{Broker, Holder, OpenTransaction, TransactionBackend};
 use crate::client::appends::{Appends, to_producer};
-use crate::client::errors::{check, is_transient, is_unknown_topic, with_kind};
+use crate::client::descriptions::list_at_coordinators;
+use crate::client::errors::{check, is_transient, is_unknown_topic, only, with_kind};
 use crate::client::groups::{Committer, Groups, list_entries};
 use crate::client::network::{Network, Target};
 use crate::client::topics::{Address, Topics};
@@ -15,15 +16,19 @@ use crate::protocol::wire::txn_offset_commit_request::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
 use crate::protocol::wire::{
-    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest,
-    TxnOffsetCommitRequest, to_i32, to_i64,
+    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, DescribeTransactionsRequest, EndTxnRequest,
+    InitProducerIdRequest, ListTransactionsRequest, TxnOffsetCommitRequest, to_i32, to_i64,
 };
-use crate::record::{Outcome, TopicPartition};
+use crate::record::{Outcome, Timestamp, TopicPartition};
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+/// Kafka's names for the states of a transaction that has not ended.
+const UNFINISHED_STATES: [&str; 3] = ["Ongoing", "PrepareAbort", COMMITTING_STATE];
+const COMMITTING_STATE: &str = "PrepareCommit";
 
 pub(super) struct Transactions {
     pub(super) topics: Arc<Topics>,
@@ -82,6 +87,36 @@ impl Transactions {
             let ended = network.call(target, &request, |it| read(it.error_code));
             self.spent_epochs.note(producer, ended)
         })
+    }
+
+    /// `None` if the id has no unfinished transaction.
+    fn describe(&self, id: String) -> Result<Option<OpenTransaction>> {
+        let request = message!(DescribeTransactionsRequest {
+            transactional_ids: vec![id.as_str().into()]
+        });
+        let target = Target::Transaction(&id);
+        let state = self.network().ask(target, &request, |response| {
+            let state = only(response.transaction_states)?;
+            if state.error_code != codes::TRANSACTIONAL_ID_NOT_FOUND {
+                check(state.error_code)?;
+            }
+            Ok(state)
+        })?;
+        if !UNFINISHED_STATES.contains(&&*state.transaction_state) {
+            return Ok(None);
+        }
+        let mut partitions = Vec::new();
+        for topic in &state.topics {
+            let numbers = topic.partitions.iter().flat_map(|it| u32::try_from(*it));
+            partitions.extend(numbers.map(|number| TopicPartition::from((&*topic.topic, number))));
+        }
+        Ok(Some(OpenTransaction {
+            transactional_id: Some(id),
+            producer_id: state.producer_id,
+            opened_at: Some(Timestamp::from_millis(state.transaction_start_time_ms)),
+            is_committing: &*state.transaction_state == COMMITTING_STATE,
+            partitions,
+        }))
     }
 
     fn add_partitions(
@@ -256,5 +291,18 @@ impl TransactionBackend for Transactions {
 
     fn commit(&self, holder: Holder<'_>) -> Result<()> {
         self.end(holder.id, holder.producer, Outcome::Committed)
+    }
+
+    fn list(&self, _: &Broker) -> Result<Vec<OpenTransaction>> {
+        let request = message!(ListTransactionsRequest {
+            state_filters: UNFINISHED_STATES.map(Into::into).to_vec()
+        });
+        let ids = list_at_coordinators(self.network(), &request, |response| {
+            check(response.error_code)?;
+            let states = response.transaction_states.iter();
+            Ok(states.map(|it| it.transactional_id.to_string()).collect())
+        })?;
+        let described = ids.into_iter().map(|id| self.describe(id));
+        described.filter_map(Result::transpose).collect()
     }
 }

@@ -829,6 +829,8 @@ fn help_has_examples() {
         "group delete",
         "process list",
         "process delete",
+        "transaction list",
+        "transaction abort",
         "dump",
         "verify",
         "repair",

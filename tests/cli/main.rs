@@ -21,5 +21,6 @@ mod streams;
 mod support;
 #[cfg(target_os = "linux")] // It needs `script` of util-linux.
 mod terminal;
+mod transactions;
 #[cfg(feature = "cluster")]
 mod upgrade;

@@ -13,7 +13,7 @@ const PASSWORD_VARIABLE: &str = "ANNALS_PASSWORD";
 #[derive(Args, Debug, Default)]
 pub struct Bootstrap {
     /// Work on these running brokers of annals or Kafka instead of the data directory. For topic,
-    /// produce, consume and group.
+    /// produce, consume, group and transaction.
     #[arg(long = "bootstrap", value_name = "HOST:PORT,...", global = true)]
     #[arg(help_heading = "Running brokers")]
     addresses: Option<String>,

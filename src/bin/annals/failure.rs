@@ -61,6 +61,10 @@ pub const NO_GROUP: Advice = Advice(
     "list the groups with `annals group list`, or create it with `annals group reset`",
 );
 pub const NO_PROCESS: Advice = Advice(1, "list the processes with `annals process list`");
+pub const NO_TRANSACTION: Advice = Advice(
+    1,
+    "see which transactions are open with `annals transaction list`",
+);
 pub const INSIST: Advice = Advice(1, "if you want that, repeat the command with --force");
 pub const OF_PROCESS: Advice = Advice(
     1,

@@ -21,6 +21,7 @@ mod produce;
 mod serve;
 mod system;
 mod topic;
+mod transaction;
 mod values;
 
 use annals::{Broker, BrokerOptions, Maintenance, disk};
@@ -44,8 +45,8 @@ const OUTPUT_BYTES: usize = 256 << 10;
 ///
 /// Commands that only read (list, describe, consume without a group, dump, verify, backup, and serve
 /// with only --http) take no lock. They work while a service is running, and never keep one from
-/// starting. With --bootstrap, the commands for topics, records and groups work on running brokers
-/// instead.
+/// starting. With --bootstrap, the commands for topics, records, groups and transactions work on
+/// running brokers instead.
 ///
 /// Exit codes: 0 success, 1 the operation failed, 2 wrong usage, 3 damage was found.
 #[derive(Debug, Parser)]
@@ -91,6 +92,9 @@ enum Command {
     /// List and delete stream processes.
     #[command(subcommand)]
     Process(process::Command),
+    /// List and abort open transactions.
+    #[command(subcommand)]
+    Transaction(transaction::Command),
     /// Copy the data directory, also while a service uses it.
     Backup(backup::Options),
     /// Show what a file of the data directory contains.
@@ -161,7 +165,11 @@ fn print_events(arguments: &Arguments) {
 fn run(Arguments { data, command, .. }: &Arguments, out: &mut Output) -> Outcome {
     let can_connect = matches!(
         command,
-        Command::Topic(_) | Command::Produce(_) | Command::Consume(_) | Command::Group(_)
+        Command::Topic(_)
+            | Command::Produce(_)
+            | Command::Consume(_)
+            | Command::Group(_)
+            | Command::Transaction(_)
     );
     if !can_connect {
         data.refuse_bootstrap()?;
@@ -172,6 +180,7 @@ fn run(Arguments { data, command, .. }: &Arguments, out: &mut Output) -> Outcome
         Command::Consume(options) => consume::run(options, data, out),
         Command::Group(command) => group::run(command, data, out),
         Command::Process(command) => process::run(command, data, out),
+        Command::Transaction(command) => transaction::run(command, data, out),
         Command::Backup(options) => backup::run(options, data, out),
         Command::Dump(options) => files::dump(options, out),
         Command::Verify(options) => files::verify(options, data, out),
