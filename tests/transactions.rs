@@ -3,6 +3,8 @@
 #[macro_use]
 #[path = "support/connect.rs"]
 mod connect;
+#[path = "transactions/hanging.rs"]
+mod hanging;
 mod support;
 
 use annals::disk::{Fault, Operation, SimDisk};
@@ -429,7 +431,7 @@ fn a_new_producer_fences_the_old_one() -> Result<()> {
 }
 
 #[test]
-fn a_producer_goes_on_after_a_timeout_and_after_the_expiry_of_its_id() -> Result<()> {
+fn a_producer_goes_on_after_a_timeout_and_after_a_long_pause() -> Result<()> {
     let world = World::create(&SimDisk::new(1), 1)?;
     let (right, mut producer) = (world.broker.topic("right")?, world.unbuffered("a")?);
     let mut slow = producer.begin()?;
@@ -445,8 +447,6 @@ fn a_producer_goes_on_after_a_timeout_and_after_the_expiry_of_its_id() -> Result
         transaction.send(&right, number(value))?;
         transaction.commit()?;
         world.pass(Duration::from_secs(8 * 86_400));
-        let last = world.log(("__annals.transactions", 0))?.last_record()?;
-        assert!(last.unwrap().first().unwrap().is_tombstone());
     }
     assert_eq!(world.numbers(("right", 0))?, [2, 3]);
     Ok(())
@@ -487,16 +487,28 @@ fn a_member_that_has_lost_its_partition_cannot_commit() -> Result<()> {
 }
 
 #[test]
-fn a_transaction_ends_although_one_of_its_topics_was_deleted() -> Result<()> {
+fn a_transaction_is_aborted_if_one_of_its_topics_was_deleted() -> Result<()> {
     let world = World::create(&SimDisk::new(1), 1)?;
     let mut producer = world.unbuffered("a")?;
+    for (name, is_created_again) in [("left", false), ("jobs", true)] {
+        let mut transaction = producer.begin()?;
+        transaction.send(&world.broker.topic(name)?, number(1))?;
+        transaction.send(&world.broker.topic("right")?, number(1))?;
+        world.broker.delete_topic(name)?;
+        if is_created_again {
+            world.broker.create_topic(name, TopicOptions::new())?;
+        }
+        let committed = transaction.commit();
+        if connect::foreign_address().is_some() {
+            // Apache Kafka commits the rest.
+            return committed;
+        }
+        assert_eq!(committed.unwrap_err().kind(), ErrorKind::NotFound);
+    }
     let mut transaction = producer.begin()?;
-    transaction.send(&world.broker.topic("left")?, number(1))?;
-    transaction.send(&world.broker.topic("right")?, number(1))?;
-    world.broker.delete_topic("left")?;
+    transaction.send(&world.broker.topic("right")?, number(2))?;
     transaction.commit()?;
-    world.wait_for_markers(("right", 0))?;
-    assert_eq!(world.numbers(("right", 0))?, [1]);
+    assert_eq!(world.numbers(("right", 0))?, [2]);
     assert!(world.broker.health().is_ok());
     Ok(())
 }
@@ -542,5 +554,5 @@ also_connected! {
     a_new_producer_fences_the_old_one,
     the_next_owner_waits_for_the_offsets_of_a_transaction,
     a_member_that_has_lost_its_partition_cannot_commit,
-    a_transaction_ends_although_one_of_its_topics_was_deleted,
+    a_transaction_is_aborted_if_one_of_its_topics_was_deleted,
 }

@@ -220,6 +220,14 @@ fn a_successor_fences_the_producer_for_good() {
 }
 
 #[test]
+fn a_producer_cannot_take_back_an_id_that_the_broker_has_forgotten() {
+    let (first, second) = (Fixture::new(), Fixture::new());
+    let mut producer = Producer::new(first.client(), 60_000);
+    producer.client = second.client();
+    assert_eq!(producer.renew().0, 90);
+}
+
+#[test]
 fn offsets_count_from_the_commit_on() {
     let fixture = Fixture::new();
     let member = Classic::new(fixture.server.address()).alone(&[0, 1]);
