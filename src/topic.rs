@@ -10,6 +10,7 @@
 //! anything is removed: see [`deletion`]. So a power cut never leaves half a topic. Its settings
 //! change by a rename as well.
 
+mod dead_letter;
 pub(crate) mod deletion;
 pub(crate) mod name;
 mod renewal;
@@ -17,6 +18,7 @@ mod renewal;
 #[cfg(feature = "cluster")]
 pub(crate) use renewal::Replacement;
 
+pub(crate) use dead_letter::dead_letter;
 pub(crate) use name::check_name;
 
 use crate::disk::Directory;

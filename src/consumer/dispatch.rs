@@ -9,7 +9,7 @@ use super::Consumer;
 use super::assigned::{Assigned, Sleeper};
 use super::delivery::{Claim, Failure, Lease, Outcomes};
 use super::unfinished::{Failed, Load, Step, Unfinished};
-use crate::record::{Chunk, RecordRef, TopicPartition, dead_letter};
+use crate::record::{Chunk, RecordRef, TopicPartition};
 use crate::{Durability, Error, ErrorKind, Producer, Result, Topic};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -386,7 +386,7 @@ impl Queue {
     fn send_dead_letter(&mut self, unfinished: &mut Unfinished, failed: Failed, now: Duration) {
         let topic = self.policy.dead_letters.as_ref();
         let topic = topic.expect("only a stream with such a topic has dead letters");
-        let letter = dead_letter(&failed.record.to_ref(), &failed.failure.reason());
+        let letter = topic.fitting_dead_letter(&failed.record.to_ref(), failed.failure.reason());
         match self.producer.send(topic, letter) {
             Ok(receipt) => unfinished.dead_letters.push((failed, receipt)),
             Err(error) => self.dead_letter_failed(unfinished, failed, error, now),

@@ -182,6 +182,11 @@ impl<T> RecordStream<T> {
     /// where the record was. The record is finished when its dead letter is durable. After a crash
     /// or a rebalance, a record can have two dead letters.
     ///
+    /// A dead letter that would exceed the topic's `batch_bytes_max` loses the end of its value. If
+    /// too little of the value would be left, it loses the record's own headers and the end of a
+    /// long key first. The header `annals.error.truncated` then has the length of the whole value.
+    /// In a compacted topic, a record without a key gets one such as `orders-0@42`.
+    ///
     /// If the stream also reads this topic, those records fail as if there was no such topic.
     #[doc(alias = "dlq")]
     #[must_use]

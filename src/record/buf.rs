@@ -156,29 +156,3 @@ debug!(RecordBuf, |record| key: record.key.as_deref().map(text),
     value: record.value.as_deref().map(text), timestamp: record.timestamp,
     headers: record.headers.iter().map(|(name, value)| (name, value.as_deref().map(text)))
         .collect::<Vec<_>>());
-
-/// The longest reason in a dead letter. A reason may quote the value, and the dead letter must not
-/// become too large for its topic because of that.
-const REASON_LEN_MAX: usize = 1024;
-
-/// A copy of `record` for a topic of dead letters. Headers say why it failed and where it was.
-///
-/// If the record is a dead letter that was replayed, the new headers replace the old ones.
-pub(crate) fn dead_letter(record: &RecordRef<'_>, reason: &dyn std::fmt::Display) -> RecordBuf {
-    let mut reason = reason.to_string();
-    while reason.len() > REASON_LEN_MAX {
-        reason.pop();
-    }
-    let headers = [
-        ("annals.error", reason),
-        ("annals.error.topic", record.topic().to_owned()),
-        ("annals.error.partition", record.partition().to_string()),
-        ("annals.error.offset", record.offset().to_string()),
-    ];
-    let mut letter = RecordBuf::from(*record);
-    for (name, value) in headers {
-        letter.headers.retain(|(old, _)| old != name);
-        letter = letter.header(name, value);
-    }
-    letter
-}

@@ -27,7 +27,6 @@ pub(crate) use batch::{
     BATCH_HEADER_LEN, BatchMark, BatchProducer, BatchRef, Chain, FRAME_ALIGN, FRAME_LEN,
     empty_batch,
 };
-pub(crate) use buf::dead_letter;
 pub use buf::{AsRecord, RecordBuf};
 pub use compression::Compression;
 #[cfg(feature = "kafka")]

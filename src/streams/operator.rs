@@ -8,7 +8,7 @@ use super::report::{Incident, Incidents};
 use super::state::{State, Store, round_trip};
 use super::windows::{Window, Windows};
 use crate::clock::millis;
-use crate::record::{RecordRef, Timestamp, dead_letter};
+use crate::record::{RecordRef, Timestamp};
 use crate::topology::{Latest, Moment, Phase, TaskTime};
 use crate::{Error, ErrorKind, Result};
 use std::any::Any;
@@ -569,7 +569,7 @@ impl<S: State> Operator<S> {
         }
         if let OnError::DeadLetter(topic) = &functions.on_error {
             let mut output = Output::new(sink, record.timestamp(), self.time.moment, false, None);
-            output.send(topic, dead_letter(record, &failure.error));
+            output.send_dead_letter(topic, record, &failure.error.to_string());
             if let Err(refusal) = output.finish(Ok(())) {
                 let place = format!("{}. Its dead letter is refused", failure.error);
                 return Err(refusal.at(place).at_record(record));

@@ -8,7 +8,7 @@ use crate::partition::Partition;
 use crate::record::{
     AsRecord, Batch, BatchMark, BatchProducer, Header, Record, RecordRef, Timestamp,
 };
-use crate::topic::Topic;
+use crate::topic::{Topic, dead_letter};
 use crate::topology::{Moment, Phase};
 use crate::{Broker, Error, ErrorKind, Result, TypedTopic};
 use indexmap::IndexMap;
@@ -413,6 +413,21 @@ impl<'a> Output<'a> {
             return Err(Failure::returned(error.into()));
         }
         called.map(|()| self.timer)
+    }
+
+    /// Sends the dead letter of a record. The headers of annals do not count in a result, so the
+    /// letter is only changed if its topic refuses it all the same.
+    pub(super) fn send_dead_letter(&mut self, topic: &str, record: &RecordRef<'_>, reason: &str) {
+        let Err(error) = self.try_send(topic, dead_letter(record, reason)) else {
+            return;
+        };
+        if let Sink::Outbox(outbox) = &self.sink
+            && let Some(output) = outbox.topics.get(topic)
+        {
+            self.send(topic, output.topic.fitting_dead_letter(record, reason));
+        } else {
+            self.error.get_or_insert(error);
+        }
     }
 
     /// Sends a record to an existing topic, to the partition of its key.

@@ -240,13 +240,12 @@ fn a_dead_letter_that_fails_again_keeps_only_its_last_reason() -> Result<()> {
 #[test]
 fn a_record_stays_unfinished_until_its_dead_letter_is_stored() -> Result<()> {
     let setup = Setup::new(1, 2);
-    // It refuses records without a key.
-    let options = TopicOptions::new().compaction(Compaction::ByKey(SECOND));
-    let keyed = setup.broker.create_topic("keyed", options)?;
-    let mut stream = setup.member().stream()?.dead_letters(&keyed);
+    let deleted = setup.broker.create_topic("deleted", TopicOptions::new())?;
+    setup.broker.delete_topic("deleted")?;
+    let mut stream = setup.member().stream()?.dead_letters(&deleted);
     next(&mut stream).reject("bad");
     let error = stream.poll(NOW).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::InvalidInput);
+    assert_eq!(error.kind(), ErrorKind::NotFound);
     assert_eq!(error.record().unwrap().offset(), 0);
     assert_eq!(ack_all(&mut stream), [1]);
     stream.commit().wait()?;
@@ -682,7 +681,49 @@ fn random_run(random: &mut Rng) -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_dead_letter_is_made_to_fit_its_topic() -> Result<()> {
+    let setup = Setup::new(1, 1); // Its record has no key.
+    let long = [7; 5000];
+    let headers = [annals::Header::new("trace", &long)];
+    let records = [
+        Record::new(&long[..900]).key("near the limit"),
+        Record::new(&long).key("above it"),
+        Record::new("long key").key(&long),
+        Record::new("long header").key("k").headers(&headers),
+        Record::tombstone().key(&long[1..]),
+    ];
+    setup.topic.partition(0)?.append(records).wait()?;
+    let options = TopicOptions::new().compaction(Compaction::ByKey(LONG));
+    let small = options.batch_bytes_max(1024);
+    let small = setup.broker.create_topic("small", small)?;
+    let mut stream = setup.member().stream()?.dead_letters(&small);
+    for delivery in take_all(&mut stream) {
+        let reason = "é".repeat(if delivery.offset() == 2 { 2000 } else { 1 });
+        delivery.reject(reason);
+    }
+    stream.close()?;
+    assert_eq!(setup.committed(0), 6);
+
+    let letters = Vec::from_iter(small.partition(0)?.read(0).flat_map(Result::unwrap));
+    assert_eq!(letters.len(), 6);
+    assert_eq!(letters[0].key(), Some(&b"t-0@0"[..]));
+    assert_eq!(letters[0].header("annals.error.truncated"), None);
+    for (letter, len) in letters[1..].iter().zip(["900", "5000", "8", "11", "0"]) {
+        assert_eq!(
+            letter.header("annals.error.truncated"),
+            Some(len.as_bytes())
+        );
+        assert!(str::from_utf8(letter.header("annals.error").unwrap()).is_ok());
+    }
+    assert!(letters[1].value().len() > 700);
+    assert_eq!(letters[3].value(), b"long key");
+    assert_eq!(letters[4].value(), b"long header");
+    Ok(())
+}
+
 also_connected! {
+    a_dead_letter_is_made_to_fit_its_topic,
     stopping_at_any_record_skips_none,
     a_commit_ends_at_the_first_unfinished_record,
     a_dead_letter_that_fails_again_keeps_only_its_last_reason,

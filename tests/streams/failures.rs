@@ -156,6 +156,19 @@ fn a_record_that_fits_the_input_fits_an_output_and_a_dead_letter() {
 }
 
 #[test]
+fn a_dead_letter_that_its_topic_would_refuse_does_not_stop_the_process() {
+    let bench = Bench::new(&[("in", 1)]);
+    let options = TopicOptions::new().compaction(Compaction::ByKey(DAY));
+    let options = options.batch_bytes_max(1024);
+    bench.broker.create_topic("bad", options).unwrap();
+    let records = [Record::new("no key"), Record::new(&[b'x'; 2000]).key("k")];
+    bench.log("in", 0).append(records).wait().unwrap();
+    let process = bench.broker.process("p").from(["in"]).build(sum).unwrap();
+    drain(&mut process.on_error(OnError::DeadLetter("bad".into())));
+    assert_eq!(bench.values("bad").len(), 2);
+}
+
+#[test]
 fn a_refused_result_is_an_error_that_the_function_can_see_and_that_passes() {
     let bench = Bench::new(&[("in", 1)]);
     let small = TopicOptions::new().batch_bytes_max(1024);
