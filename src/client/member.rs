@@ -8,6 +8,7 @@ use crate::client::topics::{Address, Topics, by_topic};
 use crate::coordinator::{
     Commit, CommitEntry, CommitKind, MemberId, Ownership, Subscription, deleted, replaced,
 };
+use crate::error::Reason;
 use crate::group::{Assignment, Assignor, MemberOptions, lost_while_late};
 use crate::protocol::wire::consumer_group_heartbeat_request::TopicPartitions;
 use crate::protocol::wire::{
@@ -54,6 +55,8 @@ struct State {
     targets: BTreeSet<(u128, u32)>,
     held: BTreeMap<TopicPartition, Held>,
     ownership_count: u64,
+    /// The last ownership that the member had got when the coordinator last removed it.
+    expelled_at: Option<Ownership>,
     /// The next poll has to return the assignment.
     has_news: bool,
     /// The next poll returns this.
@@ -138,6 +141,7 @@ impl Member {
                 targets: BTreeSet::new(),
                 held: BTreeMap::new(),
                 ownership_count: 0,
+                expelled_at: None,
                 has_news: false,
                 refusal: None,
                 working_since: Some(Instant::now()),
@@ -465,6 +469,7 @@ impl Member {
     pub(super) fn expel(&self) {
         let mut state = self.state.lock();
         state.clear();
+        state.expelled_at = Some(Ownership::new(state.ownership_count));
         self.notify(state);
     }
 
@@ -513,14 +518,23 @@ impl Member {
             return Err(replaced());
         }
         let held = state.held.get(&entry.partition);
-        if held.is_none_or(|it| Some(it.ownership) != entry.ownership) {
+        if held.is_some_and(|it| Some(it.ownership) == entry.ownership) {
+            return Ok(());
+        }
+        let partition = &entry.partition;
+        if entry.ownership > state.expelled_at {
             bail!(
                 Fenced,
-                "{} belongs to another member of the group now",
-                entry.partition
+                "{partition} belongs to another member of the group now"
             );
         }
-        Ok(())
+        let error = error!(
+            Fenced,
+            "this member has lost {partition}, because the coordinator has forgotten it after a \
+             restart or a session timeout. The member joins again, and resumes at the committed \
+             offset"
+        );
+        Err(error.because(Reason::UnknownMember))
     }
 }
 

@@ -10,6 +10,7 @@ use super::assigned::{Assigned, truncated_since_commit};
 use super::options::StartAt;
 use crate::broker::GroupBackend;
 use crate::coordinator::{Commit, CommitEntry, CommitKind, Committed, CommittedOffset, deleted};
+use crate::error::Reason;
 use crate::group::{Accepted, LogRecords, PendingCommit};
 use crate::health::Activity;
 use crate::receipt::{Appended, Receipt, RefusedCommit};
@@ -86,7 +87,7 @@ impl Consumer {
     ///
     /// # Errors
     /// Through the receipt:
-    /// - `Fenced`: the member has lost a partition, usually because it was late.
+    /// - `Fenced`: the member has lost a partition, because it was late or its server has restarted.
     /// - `InvalidInput`: the consumer has no group. `Conflict`: it is not a member, and the group
     ///   has members.
     /// - `NotFound`: a topic was deleted, or a partition does not belong to this consumer.
@@ -451,7 +452,14 @@ impl Consumer {
         {
             if let Err(error) = result {
                 if !oldest.is_start {
-                    commits.failure = oldest.wait().err();
+                    match oldest.wait() {
+                        Err(error) if is_outage(&error) => tracing::warn!(
+                            group = self.options.group.as_deref(),
+                            %error,
+                            "an automatic commit has failed, so some records may come again"
+                        ),
+                        result => commits.failure = result.err(),
+                    }
                 }
                 // A start that was refused would be refused again. Then the next automatic commit
                 // gets the same error, and reports it.
@@ -526,6 +534,13 @@ impl Consumer {
         }
         result.and(group.flush())
     }
+}
+
+/// Whether a commit has failed because the coordinator was away, or has forgotten the member. The
+/// consumer recovers from both by itself, so its polls go on.
+fn is_outage(error: &Error) -> bool {
+    [ErrorKind::Unavailable, ErrorKind::OutcomeUnknown].contains(&error.kind())
+        || error.kind() == ErrorKind::Fenced && error.reason() == Some(Reason::UnknownMember)
 }
 
 impl Assigned {

@@ -115,8 +115,8 @@ pub enum Rebalance<'a> {
     Revoked(&'a [TopicPartition], &'a Consumer),
     /// The member has lost these partitions, and cannot commit them.
     ///
-    /// The member was late, the topic was deleted, or another consumer has the same
-    /// `group_instance_id`.
+    /// The member was late, the topic was deleted, the server has restarted, or another consumer
+    /// has the same `group_instance_id`.
     Lost(&'a [TopicPartition]),
 }
 
@@ -469,9 +469,11 @@ impl ConsumerOptions {
         /// acknowledged.
         ///
         /// The records of a poll count as done when the next poll begins, and when the consumer is
-        /// [closed](Consumer::close). If such a commit fails, the poll returns the error. So finish
-        /// each poll before you close the consumer. If your loop can stop at any record, use
-        /// [`stream`](Self::stream) instead of `build`.
+        /// [closed](Consumer::close). So finish each poll before you close the consumer. If your
+        /// loop can stop at any record, use [`stream`](Self::stream) instead of `build`.
+        ///
+        /// If such a commit fails, a poll returns the error. An outage or a restart of the
+        /// coordinator is only a `tracing` warning, because the consumer recovers by itself.
         ///
         #[doc = setter_example!(orders)]
         /// let interval = Duration::from_secs(5);

@@ -711,3 +711,36 @@ fn wrong_addresses_and_timeouts_are_refused() {
     // Nothing listens at the port 1.
     Broker::connect(format!("127.0.0.1:1, {}", served.server.address())).unwrap();
 }
+
+#[test]
+fn automatic_commits_outlast_a_restart_of_the_server() -> Result<()> {
+    let (proxy, disk) = (Proxied::new(), SimDisk::new(1));
+    let served = proxy.serve(Broker::options().open_in(disk.root())?);
+    let broker = Broker::connect(&proxy.address)?;
+    let topic = broker.create_topic("t", TopicOptions::new())?;
+    topic.partition(0)?.append([Record::new("x"); 3]).wait()?;
+    let member = |group| broker.consumer().group(group).subscribe(["t"]);
+    let automatic = member("automatic").auto_commit_every(Duration::ZERO);
+    let (mut automatic, mut explicit) = (automatic.build()?, member("explicit").build()?);
+    assert_eq!(automatic.poll(LONG)?.len(), 3);
+    assert_eq!(explicit.poll(LONG)?.len(), 3);
+
+    // The member cannot hear of the restart before it has sent its commit.
+    proxy.set(|_, _| false);
+    drop(served.server);
+    served.broker.close()?;
+    let served = proxy.serve(Broker::options().open_in(disk.root())?);
+    automatic.poll(Duration::ZERO)?;
+    proxy.set(|_, _| true);
+    wait_until("the records are committed", || {
+        automatic.poll(Duration::ZERO).unwrap();
+        let group = served.broker.describe_group("automatic");
+        group.is_ok_and(|group| group.partitions.iter().any(|it| it.lag() == Some(0)))
+    });
+    automatic.close()?;
+
+    let error = explicit.commit().wait().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Fenced);
+    assert!(error.to_string().contains("restart"), "{error}");
+    Ok(())
+}
