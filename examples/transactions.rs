@@ -13,12 +13,9 @@ fn book(broker: &Broker) -> Result<()> {
     let (debits, credits) = (broker.topic("debits")?, broker.topic("credits")?);
     let mut producer = broker.transactional_producer("bookkeeper").build()?;
     let options = broker.consumer().group("books").poll_records_max(3);
-    let mut consumer = options.subscribe(["transfers"]).build()?;
-    loop {
-        let transfers = consumer.poll(Duration::ZERO)?;
-        if transfers.is_empty() {
-            return Ok(());
-        }
+    let mut consumer = options.subscribe(["transfers"]).until_end().build()?;
+    while !consumer.has_ended() {
+        let transfers = consumer.poll(Duration::from_secs(1))?;
         // If `?` returns early, the transaction is dropped, and that aborts it.
         let mut transaction = producer.begin()?;
         for transfer in &transfers {
@@ -28,6 +25,7 @@ fn book(broker: &Broker) -> Result<()> {
         transaction.send_positions(&consumer)?;
         transaction.commit()?;
     }
+    Ok(())
 }
 
 fn count(broker: &Broker, topic: &str) -> Result<usize> {

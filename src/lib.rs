@@ -7,7 +7,6 @@
 //!
 //! ```
 //! use annals::{Broker, Record, TopicOptions};
-//! use std::time::Duration;
 //!
 //! # fn main() -> annals::Result<()> {
 //! # let directory = std::env::temp_dir().join(format!("annals-orders-{}", std::process::id()));
@@ -22,8 +21,11 @@
 //! println!("stored in partition {} at offset {}", stored.partition(), stored.offset());
 //!
 //! // A group's members share the partitions. The group resumes at its committed offsets.
-//! let mut billing = broker.consumer().group("billing").subscribe(["orders"]).stream()?;
-//! while let Some(order) = billing.poll(Duration::from_millis(100))? {
+//! // A service would leave out `until_end`, and wait for more records.
+//! let billing = broker.consumer().group("billing").subscribe(["orders"]);
+//! let mut billing = billing.until_end().stream()?;
+//! for order in billing.iter() {
+//!     let order = order?;
 //!     println!("{} {}", order.offset(), order.value().escape_ascii());
 //!     order.ack();
 //! }

@@ -4,6 +4,8 @@
 #[path = "support/connect.rs"]
 mod connect;
 
+#[path = "consumer/end.rs"]
+mod end;
 #[cfg(unix)] // It sends signals.
 #[path = "consumer/service.rs"]
 mod service;

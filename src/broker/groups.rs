@@ -81,6 +81,8 @@ pub(crate) trait Membership: Send + Sync {
         false
     }
 
+    fn targets(&self) -> Option<Vec<TopicPartition>>;
+
     fn subscribe(&self, subscription: Subscription) -> Result<bool>;
 
     fn release(&self, partitions: Vec<(TopicPartition, Ownership)>);
@@ -189,6 +191,10 @@ impl Membership for Arc<Member> {
 
     fn has_commands_in_flight(&self) -> bool {
         Member::has_commands_in_flight(self)
+    }
+
+    fn targets(&self) -> Option<Vec<TopicPartition>> {
+        Member::targets(self)
     }
 
     fn subscribe(&self, subscription: Subscription) -> Result<bool> {

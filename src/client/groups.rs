@@ -19,6 +19,7 @@ use crate::group::{Accepted, Assignment, LogRecords, MemberOptions, PendingCommi
 use crate::health::Monitor;
 use crate::protocol::codes;
 use crate::protocol::scram::secret_bytes;
+use crate::protocol::wire::consumer_group_describe_response::DescribedGroup;
 use crate::protocol::wire::offset_commit_request::{
     OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
@@ -411,6 +412,15 @@ impl Membership for Seat {
         self.member.repeat_news();
     }
 
+    fn targets(&self) -> Option<Vec<TopicPartition>> {
+        let mut must_ask = false;
+        let targets = self.member.targets(|| must_ask = true);
+        if must_ask {
+            self.queue(|_, member| member.hurry());
+        }
+        targets
+    }
+
     fn subscribe(&self, subscription: Subscription) -> Result<bool> {
         let is_new = self.member.subscribe(subscription)?;
         if is_new {
@@ -584,6 +594,9 @@ impl Worker {
             member.forget_deleted(&self.topics);
             self.send_heartbeat(member)?;
             self.take_targets(seat)?;
+            if member.wants_final_targets() {
+                member.note_final_targets(&self.describe()?);
+            }
             if member.needs_listing(listing_age_max) {
                 member.note_listing(self.topics.names()?);
             }
@@ -630,19 +643,27 @@ impl Worker {
             })
     }
 
+    /// Describes the group. It has no members if the coordinator does not know it.
+    fn describe(&self) -> Result<DescribedGroup> {
+        let request = message!(ConsumerGroupDescribeRequest {
+            group_ids: vec![(*self.name).into()]
+        });
+        self.network()
+            .call(Target::Group(&self.name), &request, |response| {
+                let group = only(response.groups)?;
+                match group.error_code {
+                    codes::GROUP_ID_NOT_FOUND => Ok(group),
+                    code => check(code).map(|()| group),
+                }
+            })
+    }
+
     /// Lets a late member leave if others could take its partitions. Returns whether it has left.
     ///
     /// A member that is alone stays. Otherwise it could never commit if it is always late.
     fn leave_if_in_the_way(&self, member: &Member) -> Result<bool> {
-        let request = message!(ConsumerGroupDescribeRequest {
-            group_ids: vec![(*self.name).into()]
-        });
-        let has_others = self
-            .network()
-            .call(Target::Group(&self.name), &request, |response| {
-                let group = only(response.groups)?;
-                Ok(group.members.iter().any(|it| *it.member_id != *member.id))
-            })?;
+        let members = self.describe()?.members;
+        let has_others = members.iter().any(|it| *it.member_id != *member.id);
         let Some(request) = has_others.then(|| member.leave_if_late()).flatten() else {
             return Ok(false);
         };

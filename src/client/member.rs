@@ -10,6 +10,7 @@ use crate::coordinator::{
 };
 use crate::error::Reason;
 use crate::group::{Assignment, Assignor, MemberOptions, lost_while_late};
+use crate::protocol::wire::consumer_group_describe_response::DescribedGroup;
 use crate::protocol::wire::consumer_group_heartbeat_request::TopicPartitions;
 use crate::protocol::wire::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, StrBytes, from_uuid, to_i32,
@@ -53,6 +54,11 @@ struct State {
     subscription: Subscription,
     /// What the member shall have, each as the id of its topic and its number.
     targets: BTreeSet<(u128, u32)>,
+    /// Like `targets`, but also with the partitions that other members have not released yet.
+    /// Heartbeats leave those out, so only a description of the group tells.
+    final_targets: Option<Vec<TopicPartition>>,
+    /// The consumer has asked for `final_targets`.
+    wants_final_targets: bool,
     held: BTreeMap<TopicPartition, Held>,
     ownership_count: u64,
     /// The last ownership that the member had got when the coordinator last removed it.
@@ -139,6 +145,8 @@ impl Member {
                 epoch: JOIN,
                 subscription: options.subscription,
                 targets: BTreeSet::new(),
+                final_targets: None,
+                wants_final_targets: false,
                 held: BTreeMap::new(),
                 ownership_count: 0,
                 expelled_at: None,
@@ -196,6 +204,15 @@ impl Member {
         self.state.lock().has_news = true;
     }
 
+    /// `request` is called if the member has to ask its coordinator at once.
+    pub(super) fn targets(&self, request: impl FnOnce()) -> Option<Vec<TopicPartition>> {
+        let mut state = self.state.lock();
+        if !std::mem::replace(&mut state.wants_final_targets, true) {
+            request();
+        }
+        state.final_targets.clone()
+    }
+
     /// Returns whether the topics have changed.
     pub(super) fn subscribe(&self, new: Subscription) -> Result<bool> {
         let mut state = self.state.lock();
@@ -204,7 +221,10 @@ impl Member {
         }
         let is_new = state.subscription.topics != new.topics;
         state.subscription = new;
-        state.has_news |= is_new;
+        if is_new {
+            state.has_news = true;
+            state.final_targets = None;
+        }
         Ok(is_new)
     }
 
@@ -380,6 +400,36 @@ impl Member {
         }
         if targets != state.targets {
             state.targets = targets;
+            state.final_targets = None;
+            self.notify(state);
+        }
+    }
+
+    pub(super) fn wants_final_targets(&self) -> bool {
+        self.state.lock().wants_final_targets
+    }
+
+    /// Finds the member's targets in a description of its group, if they are up to date there.
+    pub(super) fn note_final_targets(&self, group: &DescribedGroup) {
+        let mut state = self.state.lock();
+        let own = group.members.iter().find(|it| *it.member_id == *self.id);
+        let own = own.filter(|own| {
+            let topics = own.subscribed_topic_names.iter().map(|it| Arc::from(&**it));
+            group.assignment_epoch == group.group_epoch
+                && topics.collect::<BTreeSet<_>>() == state.subscription.topics
+        });
+        let targets = own.map(|own| {
+            let mut targets = Vec::new();
+            for topic in &own.target_assignment.topic_partitions {
+                let numbers = topic.partitions.iter();
+                let numbers = numbers.filter_map(|it| u32::try_from(*it).ok());
+                targets.extend(numbers.map(|it| TopicPartition::from((&*topic.topic_name, it))));
+            }
+            targets.sort_unstable();
+            targets
+        });
+        if targets != state.final_targets {
+            state.final_targets = targets;
             self.notify(state);
         }
     }
@@ -542,6 +592,7 @@ impl State {
     fn clear(&mut self) {
         self.epoch = JOIN;
         self.targets.clear();
+        self.final_targets = None;
         self.held.clear();
     }
 }

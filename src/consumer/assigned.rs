@@ -38,6 +38,8 @@ pub(super) struct Assigned {
     pub(super) start: Option<StartAt>,
     /// The offset of the next record.
     pub(super) position: u64,
+    /// No record at or after this offset is returned. `None`: the consumer does not end.
+    end: Option<u64>,
     /// The records before `position` that a stream has not finished.
     pub(super) unfinished: Unfinished,
     /// The position that the group knows.
@@ -116,6 +118,20 @@ impl Assigned {
                 .is_some_and(|log| !log.is_replicated() && self.position > log.log_end_offset())
     }
 
+    /// Whether the consumer ends, and has read all of this partition before the end.
+    pub(super) fn is_at_end(&self) -> bool {
+        let (Some(end), Some(log), None) = (self.end, &self.log, self.truncated_at) else {
+            return false;
+        };
+        // A truncation moves the end back, and only a local log can be truncated.
+        let mut log_end = log.known_offsets().end;
+        if log.is_replicated() {
+            log_end = log_end.max(end);
+        }
+        // If the position is beyond the log, a read has to report that.
+        (end.min(log_end)..=log_end).contains(&self.position)
+    }
+
     /// Whether the log was closed for good, for example because its topic was deleted.
     pub(super) fn is_gone(&self) -> bool {
         self.log.as_ref().is_some_and(Partition::is_closed)
@@ -168,6 +184,13 @@ impl Assigned {
             committed.unwrap_or(0)
         };
         let log = topic.open_partition(self.partition.partition)?;
+        if let Some(ends) = &options.ends {
+            self.end = ends.poll(&topic, &log, options, &self.signal.clone().into())?;
+            if self.end.is_none() {
+                self.is_idle = true;
+                return Ok(());
+            }
+        }
         let start = self
             .start
             .or(committed.map(StartAt::Offset))
@@ -284,14 +307,42 @@ impl Assigned {
     /// The bytes of the next record. `None`: there is none now, and the signal is set when that
     /// changes.
     pub(super) fn next_len(&mut self, options: &ConsumerOptions) -> Result<Option<usize>> {
+        if let Some(end) = self.end {
+            return self.next_len_before(end, options);
+        }
         Ok((!self.rest.is_empty() || self.fetch(options)?).then(|| self.rest.first_len()))
     }
 
+    #[cold]
+    fn next_len_before(&mut self, end: u64, options: &ConsumerOptions) -> Result<Option<usize>> {
+        if !self.is_at_end() && (!self.rest.is_empty() || self.fetch(options)?) {
+            if self.rest.first().is_some_and(|first| first.offset() < end) {
+                return Ok(Some(self.rest.first_len()));
+            }
+            self.position = self.position.max(end);
+        }
+        self.release_if_at_end();
+        Ok(None)
+    }
+
     /// Returns that record, and others up to these limits.
-    pub(super) fn take(&mut self, count_max: usize, bytes_max: usize) -> Records {
+    pub(super) fn take(&mut self, mut count_max: usize, bytes_max: usize) -> Records {
+        if let Some(end) = self.end {
+            let wanted = self.rest.iter().take(count_max);
+            count_max = wanted.take_while(|record| record.offset() < end).count();
+        }
         let records = self.rest.split_to(count_max, bytes_max);
         self.position = records.next_offset().unwrap_or(self.position);
+        self.release_if_at_end();
         records
+    }
+
+    /// No poll takes the records behind the end, and other partitions may wait for their memory.
+    #[inline]
+    fn release_if_at_end(&mut self) {
+        if self.end.is_some() && self.is_at_end() {
+            self.release();
+        }
     }
 
     /// Reads until there are records in `rest`. Returns `false` at the end of what the consumer may

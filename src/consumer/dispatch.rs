@@ -120,8 +120,17 @@ impl Dispatcher {
         self.queue.pop()
     }
 
-    pub(super) fn has_ended(&self) -> bool {
+    /// Whether the stream was stopped or its broker was closed, so that it can never go on.
+    pub(super) fn is_stopped(&self) -> bool {
         self.queue.phase == Phase::Ended
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        let mut partitions = self.consumer.partitions.iter();
+        self.is_stopped()
+            || self.consumer.has_ended()
+                && self.queue.errors.is_empty()
+                && partitions.all(|assigned| assigned.unfinished.first().is_none())
     }
 
     pub(super) fn pause(&mut self, partition: TopicPartition) -> Result<()> {
@@ -134,7 +143,7 @@ impl Dispatcher {
 
     /// Does a round, and returns the next record. `Ok(None)`: the stream has ended.
     pub(super) fn poll_next(&mut self, waker: &Waker) -> Poll<Result<Option<Claim>>> {
-        if self.has_ended() {
+        if self.is_stopped() {
             return Poll::Ready(Ok(None));
         }
         let Self { consumer, queue } = self;
@@ -164,6 +173,19 @@ impl Dispatcher {
         for assigned in &mut consumer.partitions {
             queue.take_over_failures(&mut assigned.unfinished, now);
             queue.follow_dead_letters(&mut assigned.unfinished, now, None);
+        }
+        if consumer.has_ended() {
+            // The program has taken the stream for finished, and has asked for a retry afterwards.
+            let delayed = consumer
+                .partitions
+                .iter()
+                .flat_map(|it| it.unfinished.failed());
+            queue.errors.extend(delayed.take(1).map(|failed| {
+                let (kind, reason) = (ErrorKind::Unacknowledged, failed.failure.reason());
+                let problem =
+                    "has failed after the end of the stream, and is left for the next run";
+                failed.record.to_ref().error(kind, problem, reason.into())
+            }));
         }
         consumer.leave()?;
         queue.errors.pop_front().map_or(Ok(()), Err)
@@ -249,6 +271,15 @@ impl Queue {
                 let ready = self.track(&mut consumer.partitions[index].unfinished, records, 1);
                 self.ready.push_back(ready);
             }
+        }
+        let has_failed = |assigned: &Assigned| assigned.unfinished.failed().next().is_some();
+        if self.ready.is_empty()
+            && consumer.has_ended()
+            && !consumer.partitions.iter().any(has_failed)
+        {
+            // The stream must not wait for the deliveries that the program has. The program may
+            // collect a batch, and acknowledge nothing before it has heard of the end.
+            return Ok(Some(None));
         }
         if load.count > 0 || !self.ready.is_empty() {
             self.set_alarm(consumer, now);

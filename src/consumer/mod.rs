@@ -4,6 +4,7 @@ mod assigned;
 mod commits;
 mod delivery;
 mod dispatch;
+mod end;
 mod options;
 mod read_ahead;
 
@@ -94,6 +95,9 @@ pub struct Consumer {
 
 impl Consumer {
     /// Returns the next records, and waits up to `timeout` if there are none.
+    ///
+    /// An empty poll does not mean that all records were read. To find that out, see
+    /// [`ConsumerOptions::until_end`].
     ///
     #[doc = example!(consumer)]
     /// assert_eq!(consumer.poll(Duration::from_secs(1))?.len(), 3);
@@ -239,7 +243,7 @@ impl Consumer {
         }
     }
 
-    /// Returns records, or nothing because the program has woken the consumer. `None`: it has to
+    /// Returns records, or nothing because the consumer was woken or has ended. `None`: it has to
     /// wait.
     fn look(&mut self) -> Result<Option<Records>> {
         if self.wakeup.take() {
@@ -247,7 +251,7 @@ impl Consumer {
         }
         self.follow()?;
         let records = self.read(self.options.poll_records_max, self.options.poll_bytes_max)?;
-        Ok((!records.is_empty()).then_some(records))
+        Ok((!records.is_empty() || self.has_ended()).then_some(records))
     }
 
     /// What a poll does before it reads: it follows the group, and commits if that is due.
@@ -342,7 +346,9 @@ impl Consumer {
                 Ok(Some(len)) if len > bytes_max && bytes_max < partition_bytes_max => {}
                 Ok(Some(len)) if len > bytes_left && !records.is_empty() => break,
                 Ok(Some(_)) => {
+                    let read_ahead_len = assigned.read_ahead_len;
                     let more = assigned.take(count_max, bytes_max_now);
+                    read_ahead.note_freed(read_ahead_len - assigned.read_ahead_len);
                     let bytes = more.bytes_len();
                     (count_left, bytes_left) =
                         (count_left - more.len(), bytes_left.saturating_sub(bytes));
@@ -523,6 +529,28 @@ impl Consumer {
             .partitions
             .binary_search_by(|assigned| assigned.partition.cmp(partition));
         place.map_err(|_| error!(NotFound, "{partition} does not belong to this consumer"))
+    }
+
+    /// Whether the consumer has returned all records [before the end](ConsumerOptions::until_end).
+    ///
+    /// Without that option, a consumer never ends. One that has ended goes on if it is moved back,
+    /// or if a poll gives it another partition.
+    ///
+    #[doc = example!(orders)]
+    /// let mut job = broker.consumer().assign([("orders", 0)]).until_end().build()?;
+    /// assert!(!job.has_ended());
+    /// assert_eq!(job.poll(Duration::MAX)?.len(), 3);
+    /// assert!(job.has_ended());
+    #[doc = example!(end)]
+    pub fn has_ended(&self) -> bool {
+        // In a forked child, nobody would release the lock of the group.
+        if self.options.ends.is_none() || self.options.broker.check_process().is_err() {
+            return false;
+        }
+        let has_targets = |member: &Arc<dyn Membership>| {
+            member.targets().is_some_and(|it| it == self.assignment())
+        };
+        self.partitions.iter().all(Assigned::is_at_end) && self.member.iter().all(has_targets)
     }
 
     /// The partitions that this consumer reads now, in order.

@@ -2,6 +2,7 @@
 
 use super::Consumer;
 use super::assigned::{Assigned, Signal, Sleeper};
+use super::end::Ends;
 use crate::broker::Broker;
 use crate::coordinator;
 use crate::error::unless;
@@ -152,6 +153,8 @@ pub struct ConsumerOptions {
     pub(super) poll_bytes_max: usize,
     pub(super) partition_bytes_max: usize,
     pub(super) auto_commit_every: Option<Duration>,
+    /// Set by `until_end`. Each consumer gets ends of its own when it is built.
+    pub(super) ends: Option<Arc<Ends>>,
     instance_id: Option<Arc<str>>,
     client_id: Arc<str>,
     assignors: Vec<Assignor>,
@@ -189,6 +192,7 @@ impl Broker {
             poll_bytes_max: 50 << 20,
             partition_bytes_max: 1 << 20,
             auto_commit_every: None,
+            ends: None,
             instance_id: None,
             client_id: "annals".into(),
             assignors: Vec::new(),
@@ -355,6 +359,36 @@ impl ConsumerOptions {
         rule: impl Fn(&str) -> bool + Send + Sync + 'static,
     ) -> Self {
         self.subscription = Some(Subscription::Matching(Arc::new(rule)));
+        self
+    }
+
+    /// Ends where the partitions end when the consumer is built, as a batch job needs it.
+    ///
+    /// The consumer returns each record that was acknowledged before, and none that is sent later.
+    /// That is the same with a directory, in a cluster and over a connection. Then it
+    /// [has ended](Consumer::has_ended), and polls return at once. A
+    /// [`RecordStream`](crate::RecordStream) ends as well.
+    ///
+    /// The consumer waits for a transaction that is open before the end, unless its broker is open
+    /// for reading only. Compaction may meanwhile replace a record by one behind the end.
+    ///
+    /// A member ends with the partitions that its group assigns to it, and does not wait for those
+    /// of other members. A partition that is created later ends where it ends when the member gets
+    /// it.
+    ///
+    #[doc = example!(orders)]
+    /// let mut job = broker.consumer().group("export").subscribe(["orders"]).until_end().build()?;
+    /// orders.partition(0)?.append([Record::new("for the next run")]).wait()?;
+    /// let mut count = 0;
+    /// while !job.has_ended() {
+    ///     count += job.poll(Duration::from_secs(1))?.len();
+    /// }
+    /// job.commit().wait()?;
+    /// assert_eq!(count, 3);
+    #[doc = example!(end)]
+    #[doc(alias = "enable.partition.eof", alias = "bounded")]
+    pub fn until_end(mut self) -> Self {
+        self.ends = Some(Arc::default());
         self
     }
 
@@ -604,7 +638,8 @@ impl ConsumerOptions {
     /// # Errors
     /// - `InvalidInput`: options contradict each other, a limit is zero, or a partition is assigned
     ///   twice.
-    /// - `NotFound`: an assigned partition does not exist.
+    /// - `NotFound`: an assigned partition does not exist, or a topic of a consumer that reads
+    ///   [`until_end`](Self::until_end).
     /// - `Corrupt`: an assigned partition or the committed offsets are damaged.
     /// - `Conflict`: the members of the group have no assignor in common with this one.
     /// - `TooLarge`: the group has 10,000 members, or there are 100,000 groups.
@@ -638,6 +673,9 @@ impl ConsumerOptions {
         let found_expired = group.as_ref().is_some_and(|group| group.has_expired());
         if found_expired {
             tracing::warn!(group = self.group.as_deref(), start_at = ?self.start_at, "the offsets of the group have expired, so its consumer begins anew");
+        }
+        if self.ends.is_some() {
+            self.ends = Some(Arc::new(Ends::of(&self)?));
         }
         let sleeper = Arc::new(Sleeper::default());
         let wakeup = Signal::new(&sleeper);

@@ -95,4 +95,9 @@ impl ReadAhead {
     pub(super) fn end_turn(&mut self, assigned: &Assigned) {
         self.len += assigned.read_ahead_len;
     }
+
+    /// Notes that a partition has freed memory after the end of its turn.
+    pub(super) fn note_freed(&mut self, len: usize) {
+        self.len -= len;
+    }
 }

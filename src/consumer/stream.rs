@@ -230,7 +230,21 @@ impl<T> RecordStream<T> {
         self
     }
 
-    /// Whether the stream has ended, because it was stopped or its broker was closed.
+    /// Whether the stream was stopped, has finished all records, or its broker was closed.
+    ///
+    /// A stream that reads [`until_end`](ConsumerOptions::until_end) returns `None` as soon as it
+    /// has nothing left to deliver. It has ended when those deliveries are finished, too. If one of
+    /// them fails instead, the stream goes on with its retry.
+    ///
+    #[doc = example!(orders)]
+    /// let mut job = broker.consumer().group("export").subscribe(["orders"]).until_end().stream()?;
+    /// while !job.has_ended() {
+    ///     let batch = job.iter().take(2).collect::<Result<Vec<_>>>()?;
+    ///     batch.into_iter().for_each(|order| order.ack());
+    /// }
+    /// job.close()?;
+    /// assert_eq!(broker.describe_group("export")?.partitions[0].lag(), Some(0));
+    #[doc = example!(end)]
     pub fn has_ended(&self) -> bool {
         self.dispatcher.has_ended()
     }
@@ -248,7 +262,7 @@ impl<T> RecordStream<T> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
-    /// Iterates over the deliveries in blocking code, until the stream is stopped.
+    /// Iterates over the deliveries in blocking code, until the stream ends.
     ///
     #[doc = example!(orders)]
     /// let options = broker.consumer().group("billing").subscribe(["orders"]);
@@ -267,12 +281,12 @@ impl<T> RecordStream<T> {
 
     /// Blocks up to `timeout` for the next delivery.
     ///
-    /// Returns `None` if the time is over, or if the stream [ends](Self::has_ended) in this call.
+    /// Returns `None` if the time is over, or if the stream [ends](Self::has_ended).
     ///
     /// # Errors
-    /// Those of [the stream](Self#errors). `Closed` if the stream had ended before the call.
+    /// Those of [the stream](Self#errors). `Closed` if the stream had stopped before the call.
     pub fn poll(&mut self, timeout: Duration) -> Result<Option<Delivery<T>>> {
-        if self.has_ended() {
+        if self.dispatcher.is_stopped() {
             bail!(Closed, "the stream has ended");
         }
         self.block(Some(timeout)).transpose()

@@ -62,7 +62,8 @@ impl Unfinished {
         open.chain(failed).chain(self.abandoned).min()
     }
 
-    fn failed(&self) -> impl Iterator<Item = &Failed> {
+    /// The failed records that the stream has taken over.
+    pub(super) fn failed(&self) -> impl Iterator<Item = &Failed> {
         let delayed = self.delayed.values().map(|(failed, _)| failed);
         delayed.chain(self.dead_letters.iter().map(|(failed, _)| failed))
     }

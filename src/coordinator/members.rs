@@ -257,6 +257,13 @@ impl Members {
         view
     }
 
+    /// The partitions that the assignor has chosen for a member, in order.
+    pub(crate) fn targets_of(&self, id: &MemberId) -> Vec<TopicPartition> {
+        let places = self.places.iter();
+        let targets = places.filter(|(_, place)| place.target.as_ref() == Some(id));
+        targets.map(|(partition, _)| partition.clone()).collect()
+    }
+
     pub(super) fn has_owner(&self, partition: &TopicPartition) -> bool {
         self.places.get(partition).and_then(Place::owner).is_some()
     }

@@ -300,14 +300,10 @@ impl Done for Assigning {
         let _ = group
             .epoch_in_flight
             .compare_exchange(*epoch, 0, SeqCst, SeqCst);
-        // The assignment may have failed, or the group may have changed meanwhile.
+        // The assignment may have failed, or the group may have changed meanwhile. A member may
+        // also wait to hear that it gets no partition.
         let mut wakers = Vec::new();
-        let coordinator = group.groups.coordinator.lock();
-        let members = coordinator.members(&group.name);
-        if members.is_some_and(|members| group.needs_assignment(members)) {
-            group.notify(&Event::AssignmentDue, &mut wakers);
-        }
-        drop(coordinator);
+        group.notify(&Event::AssignmentDue, &mut wakers);
         wakers.into_iter().for_each(Waker::wake);
     }
 }

@@ -376,6 +376,19 @@ impl Member {
         self.state.lock().in_flight > 0
     }
 
+    /// The partitions that the member will own when the present rebalance is over, in order.
+    /// `None`: they are not known yet, and the consumer is woken when they may be.
+    pub(crate) fn targets(&self) -> Option<Vec<TopicPartition>> {
+        let state = self.state.lock();
+        let coordinator = self.group.groups.coordinator.lock();
+        let members = coordinator.members(&self.group.name)?;
+        let is_known = state.in_flight == 0
+            && !state.must_subscribe
+            && members.get(&state.id)?.presence == Presence::Active
+            && !members.is_assignment_due();
+        is_known.then(|| members.targets_of(&state.id))
+    }
+
     /// Makes the next poll return the assignment again.
     pub(crate) fn repeat_news(&self) {
         self.inbox.has_news.store(true, SeqCst);

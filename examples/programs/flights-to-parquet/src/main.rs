@@ -66,8 +66,7 @@ impl<'a> Flight<'a> {
     }
 }
 
-/// Writes what has arrived into files, until no more records arrive. With `crashes`, it ends after
-/// the first file.
+/// Writes what has arrived so far into files. With `crashes`, it ends after the first file.
 fn write_files(broker: &Broker, directory: &Path, crashes: bool) -> Result<()> {
     let mut carriers = HashMap::new();
     for records in broker.topic("carriers")?.partition(0)?.read(0) {
@@ -84,11 +83,12 @@ fn write_files(broker: &Broker, directory: &Path, crashes: bool) -> Result<()> {
         .group("parquet")
         .subscribe(["flights"])
         .poll_records_max(5_000)
+        .until_end()
         .build()?;
-    loop {
+    while !consumer.has_ended() {
         let records = consumer.poll(Duration::from_secs(1))?;
         let Some(first) = records.first() else {
-            return Ok(());
+            continue;
         };
         let lines = records
             .iter()
@@ -107,6 +107,7 @@ fn write_files(broker: &Broker, directory: &Path, crashes: bool) -> Result<()> {
         }
         consumer.commit().wait()?;
     }
+    Ok(())
 }
 
 /// The file gets its name when it is complete and on the disk.
@@ -152,6 +153,8 @@ fn main() -> Result<()> {
             .try_for_each(|flight| producer.send(&flights, Record::new(flight)).map(drop))?;
         producer.close()
     });
+    let first_flight = broker.topic("flights")?.partition(0)?.read(0).readable();
+    first_flight.wait()?;
     write_files(&broker, &files, true)?;
     airport.join().expect("the thread has panicked")?;
     write_files(&broker, &files, false)?;

@@ -37,13 +37,11 @@ fn forward(device: &Broker, addresses: &str) -> Result<usize> {
         .consumer()
         .group("uplink")
         .subscribe([READINGS])
+        .until_end()
         .build()?;
     let mut count = 0;
-    loop {
-        let readings = pending.poll(Duration::ZERO)?;
-        if readings.is_empty() {
-            break;
-        }
+    while !pending.has_ended() {
+        let readings = pending.poll(Duration::from_secs(1))?;
         for reading in readings.iter() {
             producer.send(&target, reading)?;
         }

@@ -7,7 +7,7 @@ use crate::DataDirectory;
 use crate::failure::{Failure, Failures, GROUP_MOVED, LOCKED, OUTPUT, Outcome, of_group};
 use crate::output::Output;
 use crate::system;
-use annals::{Broker, Compaction, Consumer, ErrorKind, StartAt, Topic};
+use annals::{Broker, Compaction, Consumer, ConsumerOptions, ErrorKind, StartAt, Topic};
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -21,6 +21,8 @@ const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 const PIPE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the last commit waits for the lock, which the reader of a pipe may hold until it ends.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the first poll waits for a response, or behind an open transaction.
+const FIRST_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// An offset for each partition.
@@ -86,12 +88,12 @@ impl<'a> Commits<'a> {
         number: u32,
         start: StartAt,
     ) -> annals::Result<(Consumer, u64)> {
-        let mut consumer = self.consumer(broker, number, start)?;
+        let mut consumer = self.options(broker, number, start).until_end().build()?;
         let mut offset = consumer.position((&self.topic, number))?;
         if self.topic.options().compaction != Compaction::Off {
             // Only a poll finds out that the group has missed tombstones. It then sends a warning,
             // and returns the first records of the partition.
-            let records = consumer.poll(Duration::ZERO)?;
+            let records = consumer.poll(FIRST_POLL_TIMEOUT)?;
             let first = records.iter().next().map(|record| record.offset());
             offset = first.map_or(offset, |first| first.min(offset));
         }
@@ -153,7 +155,7 @@ impl<'a> Commits<'a> {
                 continue;
             }
             let partition = (&self.topic, number);
-            let consumer = self.consumer(&broker, number, StartAt::Earliest)?;
+            let consumer = self.options(&broker, number, StartAt::Earliest).build()?;
             if consumer.committed(partition)?.map(|now| now.offset) != Some(before) {
                 let message = format!("another process has moved group {} meanwhile", self.group);
                 return Err(Failure::new(GROUP_MOVED, message));
@@ -169,9 +171,9 @@ impl<'a> Commits<'a> {
     }
 
     /// Each partition has a consumer of its own, so that a damaged one does not stop the others.
-    fn consumer(&self, broker: &Broker, number: u32, start: StartAt) -> annals::Result<Consumer> {
+    fn options(&self, broker: &Broker, number: u32, start: StartAt) -> ConsumerOptions {
         let consumer = broker.consumer().group(self.group).start_at(start);
-        consumer.assign([(&self.topic, number)]).build()
+        consumer.assign([(&self.topic, number)])
     }
 }
 
