@@ -16,7 +16,8 @@ fn book(broker: &Broker) -> Result<()> {
     let mut consumer = options.subscribe(["transfers"]).until_end().build()?;
     while !consumer.has_ended() {
         let transfers = consumer.poll(Duration::from_secs(1))?;
-        // If `?` returns early, the transaction is dropped, and that aborts it.
+        // If `?` returns early, the transaction is dropped, and that aborts it. A loop that went
+        // on after the error would get the same transfers again.
         let mut transaction = producer.begin()?;
         for transfer in &transfers {
             transaction.send(&debits, Record::new(transfer.value()))?;

@@ -4,7 +4,7 @@
 //! one takes the same few syncs for any number of partitions, and aborting it costs nothing.
 
 use crate::broker::{Broker, Holder};
-use crate::consumer::Consumer;
+use crate::consumer::{Aborts, Consumer, ConsumerOptions, Ending, Inputs, RecordStream};
 use crate::coordinator::{Commit, CommittedOffset, ProducerEpoch};
 use crate::error::Reason;
 use crate::group::LogRecords;
@@ -50,6 +50,29 @@ impl Broker {
             partitioner: Partitioner::default(),
             compression: Compression::None,
         }
+    }
+}
+
+impl ConsumerOptions {
+    /// Says that the transactions of `producer` commit the positions of the consumer or stream.
+    ///
+    /// A stream needs this for [`Transaction::send_acks`]. It then commits nothing by itself, and
+    /// delivers no new record while another one awaits its retry.
+    ///
+    /// A [`Consumer`] finds its producer by [`Transaction::send_positions`]. With this option, it
+    /// also goes back at once if a transaction is aborted before that was first called.
+    ///
+    #[doc = example!(orders)]
+    /// let mut producer = broker.transactional_producer("billing").build()?;
+    /// let options = broker.consumer().group("billing").subscribe(["orders"]);
+    /// let mut consumer = options.transactional(&producer).build()?;
+    /// assert_eq!(consumer.poll(Duration::from_secs(5))?.len(), 3);
+    /// producer.begin()?.abort()?;
+    /// assert_eq!(consumer.poll(Duration::from_secs(5))?.len(), 3);
+    #[doc = example!(end)]
+    pub fn transactional(mut self, producer: &TransactionalProducer) -> Self {
+        self.aborts = Some(producer.aborts.clone());
+        self
     }
 }
 
@@ -121,6 +144,7 @@ impl TransactionOptions {
             sequences: BTreeMap::new(),
             needs_epoch: false,
             committing: None,
+            aborts: Arc::default(),
             options: self,
         })
     }
@@ -156,6 +180,7 @@ pub struct TransactionalProducer {
     /// The thread of [`Transaction::commit_async`] works with a copy of this producer, and returns
     /// it here.
     committing: Option<Receiver<Self>>,
+    aborts: Arc<Aborts>,
 }
 
 debug!(TransactionalProducer, |producer| options: producer.options);
@@ -172,6 +197,8 @@ impl TransactionalProducer {
     /// a transaction that has failed, also as for [`TransactionOptions::build`].
     #[doc(alias = "beginTransaction")]
     pub fn begin(&mut self) -> Result<Transaction<'_>> {
+        // If no transaction begins, the results of the last poll are lost as in an abort.
+        let inputs = Inputs::new(&self.aborts);
         if let Some(committing) = self.committing.take() {
             match committing.recv() {
                 Ok(producer) => *self = producer,
@@ -187,7 +214,7 @@ impl TransactionalProducer {
         if self.needs_epoch || !is_current {
             self.renew()?;
         }
-        Ok(Transaction::new(self, spread))
+        Ok(Transaction::new(self, inputs, spread))
     }
 
     /// Gets a new epoch, which aborts what is open.
@@ -239,11 +266,12 @@ pub struct Transaction<'a> {
     partitions: BTreeMap<PartitionKey, Unwritten>,
     /// The same for offsets. Each commit has the records that were read before its offsets.
     commits: Vec<(Commit, Vec<LogRecords>)>,
+    inputs: Inputs,
     buffered_len: usize,
     /// The bytes of the records that can go to any partition, and a random start among those.
     keyless_len: usize,
     spread: usize,
-    /// Writing has failed, so the transaction cannot be committed.
+    /// Writing has failed or positions were refused, so the transaction cannot be committed.
     failure: Option<Error>,
     is_discarded: bool,
 }
@@ -256,9 +284,10 @@ struct Unwritten {
 debug!(Transaction<'_>, |transaction| id: transaction.producer.options.id);
 
 impl<'a> Transaction<'a> {
-    fn new(producer: &'a mut TransactionalProducer, spread: usize) -> Self {
+    fn new(producer: &'a mut TransactionalProducer, inputs: Inputs, spread: usize) -> Self {
         Self {
             producer,
+            inputs,
             partitions: BTreeMap::new(),
             commits: Vec::new(),
             buffered_len: 0,
@@ -314,12 +343,15 @@ impl<'a> Transaction<'a> {
 
     /// Adds the positions of a consumer, which its group commits with this transaction.
     ///
-    /// So each record that polls have returned takes effect exactly once. Call this after each poll
-    /// whose results are in the transaction. If the consumer loses one of these partitions to
-    /// another member too early, the commit fails.
+    /// So each record that polls have returned takes effect exactly once. Call this after the last
+    /// poll whose results are in the transaction.
     ///
-    /// An abort does not move the consumer back. After one, build a new consumer, which begins at
-    /// the offsets of the group. It waits while an unfinished transaction has such an offset.
+    /// If a transaction of this producer is aborted, also by a drop or a failed commit, the next
+    /// poll goes back to the first record that is not committed. So a loop can log an error, and go
+    /// on. It must not keep records of earlier polls then. Before that poll, the program can also
+    /// repeat the transaction with the records that it has.
+    ///
+    /// After `OutcomeUnknown`, the consumer waits until the offsets of its group show the outcome.
     ///
     #[doc = example!(consumer)]
     /// let invoices = broker.create_topic("invoices", TopicOptions::new())?;
@@ -335,11 +367,47 @@ impl<'a> Transaction<'a> {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `InvalidInput` if the consumer has no group, or commits automatically. Otherwise as for
-    /// [`Consumer::commit`].
+    /// After any error, the transaction cannot be committed.
+    /// - `Fenced`: the consumer has lost a partition with records that no commit covers.
+    /// - `Conflict`: an earlier transaction has failed, and the consumer has not gone back yet.
+    /// - `InvalidInput`: the consumer has no group, or commits automatically.
+    /// - Otherwise as for [`Consumer::commit`].
     #[doc(alias = "sendOffsetsToTransaction")]
     pub fn send_positions(&mut self, consumer: &Consumer) -> Result<()> {
-        self.send_offsets(consumer, consumer.finished_ends())
+        self.add_offsets(consumer, None)
+    }
+
+    /// Like [`send_positions`](Self::send_positions), for what a stream has finished.
+    ///
+    /// The stream has to be [`transactional`](ConsumerOptions::transactional). Give each delivery
+    /// its outcome first. If the transaction is aborted, the acknowledged records come again.
+    ///
+    /// This waits until the dead letters of the stream are durable. They are not a part of the
+    /// transaction, so after an abort a record can have two of them.
+    ///
+    #[doc = example!(topic)]
+    /// let orders = orders.typed::<u64>();
+    /// let invoices = broker.create_topic("invoices", TopicOptions::new())?.typed::<u64>();
+    /// broker.producer().build()?.send_event(&orders, "alice", &100)?.wait()?;
+    ///
+    /// let mut producer = broker.transactional_producer("billing").build()?;
+    /// let options = broker.consumer().group("billing").transactional(&producer);
+    /// let mut stream = options.until_end().events(&orders)?;
+    /// while let Some(order) = stream.poll(Duration::MAX)? {
+    ///     let mut transaction = producer.begin()?;
+    ///     transaction.send_event(&invoices, "alice", &(*order + 19))?;
+    ///     order.ack();
+    ///     transaction.send_acks(&mut stream)?;
+    ///     transaction.commit()?;
+    /// }
+    /// assert_eq!(stream.consumer().committed(("orders", 0))?, Some(1.into()));
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// As for [`send_positions`](Self::send_positions). `Conflict` also if a delivery has no
+    /// outcome, or if an acknowledged record comes after one that awaits its retry.
+    pub fn send_acks<T>(&mut self, stream: &mut RecordStream<T>) -> Result<()> {
+        self.add_offsets(stream.prepare_for_transaction()?, None)
     }
 
     /// Like [`send_positions`](Self::send_positions), with offsets as for
@@ -352,10 +420,21 @@ impl<'a> Transaction<'a> {
         consumer: &Consumer,
         offsets: impl IntoIterator<Item = (P, O)>,
     ) -> Result<()> {
-        self.ensure_usable()?;
         let offsets = offsets.into_iter();
         let offsets = offsets.map(|(partition, offset)| (partition.into(), offset.into()));
-        let (commit, records) = consumer.commit_for_transaction(offsets.collect())?;
+        self.add_offsets(consumer, Some(offsets.collect()))
+    }
+
+    /// `None` stands for the positions of the consumer.
+    fn add_offsets(
+        &mut self,
+        consumer: &Consumer,
+        offsets: Option<Vec<(TopicPartition, CommittedOffset)>>,
+    ) -> Result<()> {
+        self.ensure_usable()?;
+        let added = self.inputs.add(consumer, offsets);
+        // Without its positions, the transaction must not commit its results.
+        let (commit, records) = added.inspect_err(|error| self.failure = Some(error.clone()))?;
         if !commit.entries.is_empty() {
             self.commits.push((commit, records.into_values().collect()));
         }
@@ -374,6 +453,7 @@ impl<'a> Transaction<'a> {
     ///   partition.
     /// - `Conflict`: the [timeout](TransactionOptions::timeout) is over, `disk_bytes_max` has
     ///   deleted some of the records, or the consumer is no member and its group has members.
+    ///   Also if the consumer has returned records after the transaction got its positions.
     /// - `NotFound`: a topic was deleted.
     /// - `TooLarge`: the transaction has too many partitions or offsets.
     /// - `NoSpace`, `Poisoned`, `Io`, `Closed`: as for [`Partition::append`].
@@ -381,7 +461,22 @@ impl<'a> Transaction<'a> {
     ///   committing one of the offsets.
     #[doc(alias = "commitTransaction")]
     pub fn commit(mut self) -> Result<()> {
+        self.ensure_usable()?;
+        self.inputs.ensure_complete()?;
         self.write()?;
+        // The consumers must not take a panic for an abort.
+        self.inputs.ending = Ending::Unknown;
+        let result = self.decide();
+        self.inputs.ending = match &result {
+            Ok(()) => Ending::Committed,
+            Err(error) if error.kind() == ErrorKind::OutcomeUnknown => Ending::Unknown,
+            Err(_) => Ending::Aborted,
+        };
+        result
+    }
+
+    /// Asks the coordinator to commit what was written.
+    fn decide(&mut self) -> Result<()> {
         let producer = &mut *self.producer;
         if !producer.needs_epoch {
             // The transaction is empty.
@@ -424,6 +519,7 @@ impl<'a> Transaction<'a> {
             options: self.producer.options.clone(),
             sequences: std::mem::take(&mut self.producer.sequences),
             committing: None,
+            aborts: self.producer.aborts.clone(),
             ..*self.producer
         };
         self.producer.committing = Some(committing);
@@ -431,8 +527,14 @@ impl<'a> Transaction<'a> {
         let partitions = std::mem::take(&mut self.partitions);
         let commits = std::mem::take(&mut self.commits);
         let failure = self.failure.take();
+        let failure = failure.or_else(|| self.inputs.ensure_complete().err());
+        // If the commit is known to fail, the consumers hear of that before their next poll.
+        let inputs = match failure {
+            None => self.inputs.detach(),
+            Some(_) => Inputs::default(),
+        };
         Receipt::spawn("annals-commit", move || {
-            let mut transaction = Transaction::new(&mut producer, 0);
+            let mut transaction = Transaction::new(&mut producer, inputs, 0);
             transaction.partitions = partitions;
             transaction.commits = commits;
             transaction.failure = failure;

@@ -13,6 +13,8 @@ mod service;
 mod stream;
 #[path = "support/mod.rs"]
 mod support;
+#[path = "consumer/transactions.rs"]
+mod transactions;
 #[path = "consumer/typed.rs"]
 mod typed;
 

@@ -26,6 +26,10 @@ pub(crate) trait GroupBackend: Send + Sync {
     /// `waker` is called when it is worth asking again.
     fn poll_stable_offset(&self, partition: &TopicPartition, waker: &Waker) -> Result<bool>;
 
+    /// Makes [`GroupBackend::poll_stable_offset`] find out the offset of a partition anew, because
+    /// a transaction may have changed it. A coordinator in this process always knows it.
+    fn forget_offset(&self, _partition: &TopicPartition) {}
+
     /// The last known commit for one of the consumer's partitions. `topic_id` is that of the
     /// present topic.
     fn last_commit(&self, partition: &TopicPartition, topic_id: u128) -> Option<Committed>;

@@ -306,6 +306,11 @@ impl GroupBackend for RemoteGroup {
         Ok(false)
     }
 
+    fn forget_offset(&self, partition: &TopicPartition) {
+        self.want(std::iter::once(partition.clone()));
+        self.request_lookup();
+    }
+
     fn last_commit(&self, partition: &TopicPartition, topic_id: u128) -> Option<Committed> {
         let committed = self.offsets.lock().known.get(partition)?.clone();
         committed.filter(|it| it.topic_id == topic_id)

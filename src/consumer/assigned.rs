@@ -3,6 +3,7 @@
 
 use super::options::{ConsumerOptions, Reset, StartAt};
 use super::read_ahead::fetch_bytes_max;
+use super::rewind::Progress;
 use super::unfinished::Unfinished;
 use crate::broker::{GroupBackend, Membership};
 use crate::coordinator::Ownership;
@@ -42,6 +43,8 @@ pub(super) struct Assigned {
     end: Option<u64>,
     /// The records before `position` that a stream has not finished.
     pub(super) unfinished: Unfinished,
+    /// Where an aborted transaction takes the partition back to.
+    pub(super) progress: Progress,
     /// The position that the group knows.
     pub(super) committed: Option<u64>,
     /// `committed` may be old: the commit has expired, or the program has moved the position and
@@ -152,7 +155,7 @@ impl Assigned {
     /// Whether it is worth reading. Partitions with nothing new cost next to nothing.
     pub(super) fn may_have_records(&mut self) -> bool {
         self.is_idle &= !self.signal.take();
-        !self.is_idle && !self.is_paused
+        !self.is_idle && !self.is_paused && !self.progress.is_waiting()
     }
 
     /// Opens the partition, unless that was done, and finds out where to begin. The consumer has
@@ -280,6 +283,7 @@ impl Assigned {
             reader.resume(revision);
         }
         self.truncated_at = None;
+        self.progress = Progress::at(position);
         reader.set_truncations(all.truncations);
         (self.position, self.rest, self.is_idle) = (position, Records::default(), false);
         self.read_ahead_len = 0;

@@ -99,13 +99,14 @@ impl Consumer {
     #[doc(alias = "commitSync")]
     #[doc(alias = "commitAsync")]
     pub fn commit(&self) -> Receipt<()> {
-        self.commit_offsets(self.finished_ends())
-    }
-
-    /// The offsets that [`Consumer::commit`] commits.
-    pub(crate) fn finished_ends(&self) -> impl Iterator<Item = (TopicPartition, u64)> {
-        let open = self.partitions.iter().filter(|it| it.log.is_some());
-        open.map(|assigned| (assigned.partition.clone(), assigned.finished_end()))
+        // In a forked child, nobody would release the locks of the positions.
+        if let Err(error) = self.options.broker.check_process() {
+            return Receipt::done(Err(error));
+        }
+        self.commit_offsets(self.committable().map(|assigned| {
+            let end = assigned.finished_end().min(self.position_in(assigned));
+            (assigned.partition.clone(), end)
+        }))
     }
 
     /// Commits one record and all before it in its partition.
@@ -161,7 +162,15 @@ impl Consumer {
         let offsets = offsets
             .into_iter()
             .map(|(partition, offset)| (partition.into(), offset.into()));
-        self.begin_commit(CommitKind::Explicit, offsets.collect())
+        let offsets: Vec<(TopicPartition, CommittedOffset)> = offsets.collect();
+        self.begin_commit(CommitKind::Explicit, offsets.clone())
+            .inspect(|_| {
+                for (partition, committed) in &offsets {
+                    if let Ok(index) = self.find(partition) {
+                        self.partitions[index].progress.settle(committed.offset);
+                    }
+                }
+            })
             .and_then(Accepted::into_receipt)
             .unwrap_or_else(|error| RefusedCommit::receipt(error, self.options.broker.monitor()))
     }
@@ -206,23 +215,8 @@ impl Consumer {
         Ok(accepted)
     }
 
-    /// Like [`Consumer::build_commit`], for a commit that a transaction submits.
-    pub(crate) fn commit_for_transaction(
-        &self,
-        offsets: Vec<(TopicPartition, CommittedOffset)>,
-    ) -> Result<(Commit, BTreeMap<TopicPartition, LogRecords>)> {
-        if self.options.auto_commit_every.is_some() {
-            bail!(
-                InvalidInput,
-                "the consumer commits automatically, so an aborted transaction would lose records: \
-                 build it without `auto_commit_every`"
-            );
-        }
-        self.build_commit(CommitKind::Explicit, offsets)
-    }
-
     /// Returns a commit and the records before its offsets, if the consumer may make it.
-    fn build_commit(
+    pub(super) fn build_commit(
         &self,
         kind: CommitKind,
         offsets: Vec<(TopicPartition, CommittedOffset)>,

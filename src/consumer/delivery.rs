@@ -185,6 +185,18 @@ impl Outcomes {
         self.states[index].fetch_or(SETTLED | FINISHED, Release);
     }
 
+    /// The offsets of the records that the program has retried or rejected, until the stream takes
+    /// them over.
+    pub(super) fn declined(&self) -> Vec<u64> {
+        let failures = self.failures.lock();
+        let declined = failures
+            .iter()
+            .filter(|(_, it)| !matches!(it, Failure::Dropped));
+        declined
+            .map(|(index, _)| self.records.get(*index).offset())
+            .collect()
+    }
+
     pub(super) fn take_failures(&self) -> Vec<(usize, Failure)> {
         std::mem::take(&mut self.failures.lock())
     }

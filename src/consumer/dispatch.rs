@@ -150,8 +150,9 @@ impl Dispatcher {
         let Some(found) = consumer.poll_with(waker, |consumer| queue.round(consumer)) else {
             return Poll::Pending;
         };
-        if found.is_err() {
-            // The round may have ended before it has done what was due.
+        // A failed round may not have done what was due. A transactional stream has to look for
+        // an abort before each record.
+        if found.is_err() || consumer.options.is_transactional() {
             queue.request_round();
         }
         if consumer.options.broker.check().is_ok() {
@@ -163,17 +164,26 @@ impl Dispatcher {
         Poll::Ready(found)
     }
 
-    /// Stores the dead letters that are due, commits, and leaves the group.
-    pub(super) fn close(mut self) -> Result<()> {
-        let Self { consumer, queue } = &mut self;
+    /// Stores the dead letters that are due, so that the positions can pass their records.
+    pub(super) fn finish_failures(&mut self) -> Result<()> {
+        let Self { consumer, queue } = self;
         consumer.options.broker.check_process()?;
-        queue.end();
-        queue.errors.clear();
+        forget_declined(consumer);
         let now = consumer.options.broker.timer().clock.now();
         for assigned in &mut consumer.partitions {
             queue.take_over_failures(&mut assigned.unfinished, now);
             queue.follow_dead_letters(&mut assigned.unfinished, now, None);
         }
+        Ok(())
+    }
+
+    /// Stores the dead letters that are due, commits, and leaves the group.
+    pub(super) fn close(mut self) -> Result<()> {
+        self.consumer.options.broker.check_process()?;
+        self.queue.end();
+        self.queue.errors.clear();
+        self.finish_failures()?;
+        let Self { consumer, queue } = &mut self;
         if consumer.has_ended() {
             // The program has taken the stream for finished, and has asked for a retry afterwards.
             let delayed = consumer
@@ -228,6 +238,7 @@ impl Queue {
     fn round(&mut self, consumer: &mut Consumer) -> Result<Option<Option<Claim>>> {
         self.errors.pop_front().map_or(Ok(()), Err)?;
         self.sleeper.clear_woken();
+        forget_declined(consumer);
         // An error that comes in each round must not keep the stream from stopping.
         let followed = consumer.follow();
         self.ready
@@ -248,6 +259,9 @@ impl Queue {
 
         for assigned in &mut consumer.partitions {
             self.take_over_failures(&mut assigned.unfinished, now);
+            if consumer.options.is_transactional() && assigned.unfinished.next_due().is_some() {
+                self.put_back_unseen(assigned);
+            }
             self.end_delays(&mut assigned.unfinished, now);
             self.follow_dead_letters(&mut assigned.unfinished, now, Some(&waker));
         }
@@ -295,7 +309,11 @@ impl Queue {
             count: count.min(options.poll_records_max),
             len: options.poll_bytes_max.saturating_sub(load.len),
         };
-        (self.phase == Phase::Running && room.count > 0 && room.len > 0).then_some(room)
+        // A position cannot cover a record behind one that awaits its retry.
+        let is_delayed = |assigned: &Assigned| assigned.unfinished.next_due().is_some();
+        let is_held = options.is_transactional() && consumer.partitions.iter().any(is_delayed);
+        let is_running = self.phase == Phase::Running && !is_held;
+        (is_running && room.count > 0 && room.len > 0).then_some(room)
     }
 
     /// Notes that records are unfinished, and returns their entry for `ready`.
@@ -480,6 +498,17 @@ impl Queue {
             self.alarm = due;
             let timer = options.broker.timer();
             timer.add_at(due, Arc::downgrade(&self.sleeper));
+        }
+    }
+}
+
+/// Notes that no transaction has results of the records that the program has retried or rejected.
+fn forget_declined(consumer: &mut Consumer) {
+    if consumer.options.is_transactional() {
+        for assigned in &mut consumer.partitions {
+            for offset in assigned.unfinished.declined() {
+                assigned.progress.forget_delivery(offset);
+            }
         }
     }
 }

@@ -7,12 +7,13 @@ mod dispatch;
 mod end;
 mod options;
 mod read_ahead;
-
+mod rewind;
 mod stream;
 mod unfinished;
 
 pub use delivery::Delivery;
 pub use options::{ConsumerOptions, Rebalance, Reset, StartAt};
+pub(crate) use rewind::{Aborts, Ending, Inputs};
 pub use stream::RecordStream;
 
 use crate::broker::{GroupBackend, Membership};
@@ -27,6 +28,7 @@ use assigned::{Assigned, Signal, Sleeper};
 use commits::Commits;
 use options::Subscription;
 use read_ahead::{Admission, ReadAhead};
+use rewind::Link;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -85,6 +87,7 @@ pub struct Consumer {
     wakeup: Arc<Signal>,
     next_auto_commit: Duration,
     commits: Commits,
+    link: Arc<Link>,
     /// The offsets of the group had expired when this consumer was built.
     found_expired: bool,
 
@@ -251,13 +254,21 @@ impl Consumer {
         }
         self.follow()?;
         let records = self.read(self.options.poll_records_max, self.options.poll_bytes_max)?;
+        if self.group.is_some() && !records.is_empty() {
+            self.note_poll(&records);
+        }
         Ok((!records.is_empty() || self.has_ended()).then_some(records))
     }
 
-    /// What a poll does before it reads: it follows the group, and commits if that is due.
+    /// What a poll does before it reads: it goes back after an abort, follows the group, and
+    /// commits if that is due.
     fn follow(&mut self) -> Result<()> {
         self.options.broker.check()?;
-        self.follow_group(true)?;
+        let mut rewound = Ok(());
+        if self.options.can_join_transactions() {
+            rewound = self.follow_transactions();
+        }
+        self.follow_group(true).and(rewound)?;
         self.follow_commits();
         if self.options.auto_commit_every.is_some()
             && self.options.broker.clock().now() >= self.next_auto_commit
@@ -439,6 +450,7 @@ impl Consumer {
             .partitions
             .extract_if(.., |assigned| is_lost(assigned))
             .collect();
+        lost.iter().for_each(|assigned| self.note_loss(assigned));
         let partitions: Vec<_> = lost
             .iter()
             .filter(|assigned| !assigned.is_unannounced)
@@ -462,8 +474,11 @@ impl Consumer {
         if !announced.is_empty() {
             self.options.on_rebalance.clone().lock()(Rebalance::Revoked(&announced, self));
         }
-        self.partitions
-            .retain(|assigned| partitions.binary_search(&assigned.partition).is_err());
+        let is_given_up = |it: &Assigned| partitions.binary_search(&it.partition).is_ok();
+        for assigned in self.partitions.iter().filter(|it| is_given_up(it)) {
+            self.note_loss(assigned);
+        }
+        self.partitions.retain(|assigned| !is_given_up(assigned));
         committed
     }
 
@@ -533,8 +548,8 @@ impl Consumer {
 
     /// Whether the consumer has returned all records [before the end](ConsumerOptions::until_end).
     ///
-    /// Without that option, a consumer never ends. One that has ended goes on if it is moved back,
-    /// or if a poll gives it another partition.
+    /// Without that option, a consumer never ends. One that has ended goes on after a seek or an
+    /// aborted transaction, or if a poll gives it another partition.
     ///
     #[doc = example!(orders)]
     /// let mut job = broker.consumer().assign([("orders", 0)]).until_end().build()?;
@@ -550,7 +565,8 @@ impl Consumer {
         let has_targets = |member: &Arc<dyn Membership>| {
             member.targets().is_some_and(|it| it == self.assignment())
         };
-        self.partitions.iter().all(Assigned::is_at_end) && self.member.iter().all(has_targets)
+        let is_at_end = |it: &Assigned| it.is_at_end() && self.rewinds_to(it).is_none();
+        self.partitions.iter().all(is_at_end) && self.member.iter().all(has_targets)
     }
 
     /// The partitions that this consumer reads now, in order.
@@ -577,7 +593,12 @@ impl Consumer {
     /// # Errors
     /// `NotFound` if the partition does not belong to this consumer.
     pub fn position(&self, partition: impl Into<TopicPartition>) -> Result<u64> {
-        Ok(self.partitions[self.find(&partition.into())?].position)
+        Ok(self.position_in(&self.partitions[self.find(&partition.into())?]))
+    }
+
+    fn position_in(&self, assigned: &Assigned) -> u64 {
+        let rewound = self.rewinds_to(assigned).unwrap_or(u64::MAX);
+        assigned.position.min(rewound)
     }
 
     /// Moves the position to an offset, a time, the start or the end.
@@ -667,7 +688,7 @@ impl Consumer {
             let end = (is_known || log.has_files()).then(|| log.known_offsets().end)?;
             Some((
                 assigned.partition.clone(),
-                end.saturating_sub(assigned.position),
+                end.saturating_sub(self.position_in(assigned)),
             ))
         };
         self.partitions.iter().filter_map(lag).collect()

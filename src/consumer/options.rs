@@ -3,6 +3,7 @@
 use super::Consumer;
 use super::assigned::{Assigned, Signal, Sleeper};
 use super::end::Ends;
+use super::rewind::{Aborts, Link};
 use crate::broker::Broker;
 use crate::coordinator;
 use crate::error::unless;
@@ -155,6 +156,8 @@ pub struct ConsumerOptions {
     pub(super) auto_commit_every: Option<Duration>,
     /// Set by `until_end`. Each consumer gets ends of its own when it is built.
     pub(super) ends: Option<Arc<Ends>>,
+    /// Those of the producer that `transactional` has named.
+    pub(crate) aborts: Option<Arc<Aborts>>,
     instance_id: Option<Arc<str>>,
     client_id: Arc<str>,
     assignors: Vec<Assignor>,
@@ -193,6 +196,7 @@ impl Broker {
             partition_bytes_max: 1 << 20,
             auto_commit_every: None,
             ends: None,
+            aborts: None,
             instance_id: None,
             client_id: "annals".into(),
             assignors: Vec::new(),
@@ -681,6 +685,7 @@ impl ConsumerOptions {
         let wakeup = Signal::new(&sleeper);
         self.broker.closed().reached(1, &sleeper.clone().into());
         let mut consumer = Consumer {
+            link: Link::to(self.aborts.as_ref()),
             options: self,
             group,
             member: None,
@@ -735,6 +740,16 @@ impl ConsumerOptions {
         self.subscription.is_some() || self.auto_commit_every.is_some()
     }
 
+    /// Whether the program has said that transactions commit the positions of the consumer.
+    pub(super) fn is_transactional(&self) -> bool {
+        self.aborts.is_some()
+    }
+
+    /// Whether transactions can commit the positions of the consumer.
+    pub(super) fn can_join_transactions(&self) -> bool {
+        self.group.is_some() && self.auto_commit_every.is_none()
+    }
+
     fn check(&self) -> Result<()> {
         let Self {
             poll_records_max,
@@ -757,6 +772,9 @@ impl ConsumerOptions {
                 "`auto_commit_every` needs a broker that can write"
             }
             (None, None, _) if auto_commit_every.is_some() => "`auto_commit_every` needs a `group`",
+            _ if self.aborts.is_some() && !self.can_join_transactions() => {
+                "`transactional` needs a `group`, and excludes `auto_commit_every`"
+            }
             (None, _, Some(option)) => bail!(
                 InvalidInput,
                 "`{option}` is for members of a group, which `subscribe`"

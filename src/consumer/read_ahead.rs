@@ -46,7 +46,7 @@ impl ReadAhead {
             next_ticket: 0,
         };
         for assigned in partitions {
-            if assigned.is_paused {
+            if assigned.is_paused || assigned.progress.is_waiting() {
                 // No poll empties its buffer, so it would keep the others waiting for ever.
                 if this.len >= this.len_max {
                     this.len -= assigned.read_ahead_len;

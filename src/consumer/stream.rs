@@ -44,7 +44,7 @@ impl ConsumerOptions {
     }
 
     fn stream_with<T>(mut self, decode: Box<Decode<T>>) -> Result<RecordStream<T>> {
-        if self.group.is_some() && !self.broker.is_read_only() {
+        if self.group.is_some() && !self.broker.is_read_only() && !self.is_transactional() {
             self.auto_commit_every.get_or_insert(COMMIT_INTERVAL);
         }
         Ok(RecordStream {
@@ -99,6 +99,8 @@ type Decode<T> = dyn Fn(RecordRef<'_>) -> Result<T> + Send + Sync;
 /// at the first unfinished record of each partition, so stopping at any moment skips none. With a
 /// group, the stream commits [every second](ConsumerOptions::auto_commit_every) while it is polled,
 /// before it gives up a partition, and when it is closed or dropped.
+///
+/// A [`transactional`](ConsumerOptions::transactional) stream leaves its commits to transactions.
 ///
 /// Deliveries have to be acknowledged also without a group, where nothing is committed.
 ///
@@ -358,6 +360,13 @@ impl<T> RecordStream<T> {
         broker.close_aside(move || dispatcher.close())
     }
 
+    /// Stores the dead letters that are due. Returns the consumer, whose positions a transaction
+    /// can then take.
+    pub(crate) fn prepare_for_transaction(&mut self) -> Result<&Consumer> {
+        self.dispatcher.finish_failures()?;
+        Ok(self.consumer())
+    }
+
     /// The next item of the stream. `None`: the time is over, or the stream has ended.
     #[inline]
     fn block(&mut self, timeout: Option<Duration>) -> Option<Result<Delivery<T>>> {
@@ -395,7 +404,16 @@ impl<T> RecordStream<T> {
             Poll::Ready(Err(error)) => Round::Item(Some(Err(error))),
             Poll::Ready(Ok(None)) => Round::Item(None),
             Poll::Ready(Ok(Some(claim))) => match self.deliver(claim) {
-                Some(item) => Round::Item(Some(item)),
+                Some(item) => {
+                    let consumer = &mut self.dispatcher.consumer;
+                    if let Ok(delivery) = &item
+                        && consumer.options.is_transactional()
+                    {
+                        let record = delivery.to_ref();
+                        consumer.note_delivery(record.topic_partition(), record.offset());
+                    }
+                    Round::Item(Some(item))
+                }
                 None => Round::Skipped,
             },
         }

@@ -68,6 +68,13 @@ impl Unfinished {
         delayed.chain(self.dead_letters.iter().map(|(failed, _)| failed))
     }
 
+    /// See [`Outcomes::declined`].
+    pub(super) fn declined(&self) -> impl Iterator<Item = u64> {
+        self.open
+            .iter()
+            .flat_map(|(outcomes, _)| outcomes.declined())
+    }
+
     pub(super) fn add(&mut self, outcomes: Arc<Outcomes>) {
         self.open.push((outcomes, 0));
     }

@@ -459,6 +459,11 @@ impl Records {
         self.chunks.into_iter().filter(|chunk| chunk.len() > 0)
     }
 
+    /// Like [`Records::into_chunks`], but borrows the records.
+    pub(crate) fn chunks(&self) -> impl Iterator<Item = &Chunk> {
+        self.chunks.iter().filter(|chunk| chunk.len() > 0)
+    }
+
     /// Adds records that were read after these, or from another partition.
     pub(crate) fn append(&mut self, more: Self) {
         self.chunks.extend(more.chunks);

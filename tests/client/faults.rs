@@ -744,3 +744,28 @@ fn automatic_commits_outlast_a_restart_of_the_server() -> Result<()> {
     assert!(error.to_string().contains("restart"), "{error}");
     Ok(())
 }
+
+#[test]
+fn a_consumer_finds_out_whether_a_transaction_without_a_response_was_committed() -> Result<()> {
+    let proxy = Proxied::new();
+    let _served = proxy.serve(in_memory());
+    let options = ClientOptions::new().timeout(Duration::from_secs(3));
+    let broker = options.connect(&proxy.address)?;
+    let topic = broker.create_topic("t", TopicOptions::new())?;
+    topic.partition(0)?.append([Record::new("x"); 2]).wait()?;
+    let options = broker.consumer().group("g").subscribe(["t"]);
+    let mut consumer = options.poll_records_max(1).build()?;
+    let mut producer = broker.transactional_producer("id").build()?;
+    assert_eq!(consumer.poll(LONG)?.len(), 1);
+    let mut transaction = producer.begin()?;
+    transaction.send_positions(&consumer)?;
+    proxy.set(|key, _| key != END_TXN);
+    assert_eq!(kind(transaction.commit()), ErrorKind::OutcomeUnknown);
+    proxy.set(|_, _| true);
+
+    // To repeat the transaction could double its results.
+    let repeated = producer.begin()?.send_positions(&consumer);
+    assert_eq!(kind(repeated), ErrorKind::Conflict);
+    assert_eq!(consumer.poll(LONG)?.first().unwrap().offset(), 1);
+    Ok(())
+}

@@ -1,0 +1,400 @@
+//! Loops that copy records in transactions, and go on after errors, neither skip nor double any.
+
+use super::*;
+use annals::disk::{Fault, Operation};
+use annals::{ConsumerOptions, Result, Transaction, TransactionalProducer};
+
+/// Copies the numbers in the topic "t" to the topic "copies".
+struct Copier {
+    broker: Broker,
+    source: Topic,
+    copies: Topic,
+}
+
+impl Copier {
+    /// Partition 0 has the numbers up to `count`, partition 1 the next ones, and so on.
+    fn new(broker: Broker, partitions: u32, count: u64) -> Result<Self> {
+        let source = topic(&broker, partitions);
+        for partition in 0..partitions {
+            let first = u64::from(partition) * count;
+            append(&source, partition, first..first + count);
+        }
+        let copies = broker.create_topic("copies", TopicOptions::new())?;
+        Ok(Self {
+            broker,
+            source,
+            copies,
+        })
+    }
+
+    fn producer(&self) -> Result<TransactionalProducer> {
+        self.broker.transactional_producer("copier").build()
+    }
+
+    fn member(&self) -> ConsumerOptions {
+        let options = self.broker.consumer().group("g").subscribe(["t"]);
+        options.poll_records_max(2)
+    }
+
+    /// Begins a transaction with copies of `records`.
+    fn begin<'a>(
+        &self,
+        producer: &'a mut TransactionalProducer,
+        records: &Records,
+    ) -> Result<Transaction<'a>> {
+        let mut transaction = producer.begin()?;
+        for record in records {
+            transaction.send(&self.copies, record)?;
+        }
+        Ok(transaction)
+    }
+
+    fn copy(
+        &self,
+        producer: &mut TransactionalProducer,
+        consumer: &Consumer,
+        records: &Records,
+    ) -> Result<()> {
+        let mut transaction = self.begin(producer, records)?;
+        transaction.send_positions(consumer)?;
+        transaction.commit()
+    }
+
+    /// Runs the ordinary loop until nothing is left. Returns the errors that it has met.
+    fn finish(
+        &self,
+        producer: &mut TransactionalProducer,
+        consumer: &mut Consumer,
+    ) -> Vec<ErrorKind> {
+        let mut errors = Vec::new();
+        loop {
+            let records = consumer.poll_now().unwrap();
+            match self.copy(producer, consumer, &records) {
+                Ok(()) if records.is_empty() => return errors,
+                Ok(()) => {}
+                Err(error) => errors.push(error.kind()),
+            }
+            assert!(errors.len() < 5, "{errors:?}");
+        }
+    }
+
+    /// The numbers that were copied, in sorted order.
+    fn copied(&self) -> Vec<u64> {
+        let reader = self.copies.partition(0).unwrap().read(0);
+        let copies = reader.flat_map(Result::unwrap);
+        let mut numbers = Vec::from_iter(copies.map(|it| it.json::<u64>().unwrap()));
+        numbers.sort_unstable();
+        numbers
+    }
+}
+
+#[test]
+fn an_abort_moves_the_consumer_back() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 8)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    for (has_positions, start) in [(true, 0), (false, 2), (true, 4)] {
+        let records = consumer.poll_now()?;
+        let mut transaction = copier.begin(&mut producer, &records)?;
+        if has_positions {
+            transaction.send_positions(&consumer)?;
+        }
+        drop(transaction);
+        assert_eq!(consumer.position(("t", 0))?, start);
+        consumer.commit().wait()?;
+        assert_eq!(consumer.committed(("t", 0))?, Some(start.into()));
+
+        let records = consumer.poll_now()?;
+        assert_eq!(seen(&records), [(0, start), (0, start + 1)]);
+        copier.copy(&mut producer, &consumer, &records)?;
+    }
+    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+    assert_eq!(copier.copied(), Vec::from_iter(0..8));
+    Ok(())
+}
+
+#[test]
+fn an_abort_before_the_first_positions_skips_nothing() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 6)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    drop(copier.begin(&mut producer, &consumer.poll_now()?)?);
+    let errors = copier.finish(&mut producer, &mut consumer);
+    assert_eq!(copier.copied(), Vec::from_iter(0..6));
+    assert_eq!(errors, [ErrorKind::Conflict]);
+    Ok(())
+}
+
+#[test]
+fn a_transaction_can_be_repeated_with_the_records_at_hand() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 6)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    for _ in 0..2 {
+        let records = consumer.poll_now()?;
+        drop(copier.begin(&mut producer, &records)?);
+        copier.copy(&mut producer, &consumer, &records)?;
+    }
+    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+    assert_eq!(copier.copied(), Vec::from_iter(0..6));
+    Ok(())
+}
+
+#[test]
+fn an_abort_keeps_a_seek_and_an_explicit_commit() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 9)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    let records = consumer.poll_now()?;
+    copier.copy(&mut producer, &consumer, &records)?;
+    consumer.seek(("t", 0), 4)?;
+    drop(copier.begin(&mut producer, &consumer.poll_now()?)?);
+    let records = consumer.poll_now()?;
+    assert_eq!(seen(&records), [(0, 4), (0, 5)]);
+    consumer.commit_through(&records.first().unwrap()).wait()?;
+    producer.begin()?.abort()?;
+    assert_eq!(seen(&consumer.poll_now()?), [(0, 5), (0, 6)]);
+    Ok(())
+}
+
+#[test]
+fn a_transaction_for_each_record_does_not_pass_an_aborted_one() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 2)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    consumer.poll_now()?;
+    let mut first = producer.begin()?;
+    first.send_offsets(&consumer, [(("t", 0), 1)])?;
+    drop(first);
+    let mut second = producer.begin()?;
+    let refused = second.send_offsets(&consumer, [(("t", 0), 2)]);
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
+    assert_eq!(second.commit().unwrap_err().kind(), ErrorKind::Conflict);
+    assert_eq!(seen(&consumer.poll_now()?), [(0, 0), (0, 1)]);
+    Ok(())
+}
+
+#[test]
+fn a_transaction_cannot_commit_a_poll_after_its_positions() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 6)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    for is_async in [false, true] {
+        let mut transaction = copier.begin(&mut producer, &consumer.poll_now()?)?;
+        transaction.send_positions(&consumer)?;
+        for record in &consumer.poll_now()? {
+            transaction.send(&copier.copies, record)?;
+        }
+        let committed = match is_async {
+            true => transaction.commit_async().wait(),
+            false => transaction.commit(),
+        };
+        assert_eq!(committed.unwrap_err().kind(), ErrorKind::Conflict);
+    }
+    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+    assert_eq!(copier.copied(), Vec::from_iter(0..6));
+    Ok(())
+}
+
+#[test]
+fn a_transaction_cannot_commit_results_of_a_revoked_partition() -> Result<()> {
+    let copier = Copier::new(manual(), 2, 3)?;
+    let (mut producer, mut first) = (copier.producer()?, copier.member().build()?);
+    let mut transaction = producer.begin()?;
+    let mut copy_all = |consumer: &mut Consumer| loop {
+        let records = consumer.poll_now().unwrap();
+        if records.is_empty() {
+            break;
+        }
+        for record in &records {
+            transaction.send(&copier.copies, record).unwrap();
+        }
+    };
+    copy_all(&mut first);
+    let mut second = copier.member().build()?;
+    copy_all(&mut first);
+    assert_eq!(first.assignment().len(), 1);
+    let refused = transaction.send_positions(&first);
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Fenced);
+    assert_eq!(transaction.commit().unwrap_err().kind(), ErrorKind::Fenced);
+
+    assert_eq!(copier.finish(&mut producer, &mut first), []);
+    assert_eq!(copier.finish(&mut producer, &mut second), []);
+    assert_eq!(copier.copied(), Vec::from_iter(0..6));
+    Ok(())
+}
+
+#[test]
+fn a_rebalance_between_transactions_is_no_error() -> Result<()> {
+    let copier = Copier::new(manual(), 2, 3)?;
+    let (mut producer, mut first) = (copier.producer()?, copier.member().build()?);
+    assert_eq!(copier.finish(&mut producer, &mut first), []);
+    let _second = copier.member().build()?;
+    append(&copier.source, 0, [6]);
+    append(&copier.source, 1, [7]);
+    assert_eq!(first.poll_now()?.len(), 1);
+    drop(producer.begin()?);
+    assert_eq!(copier.finish(&mut producer, &mut first), []);
+    Ok(())
+}
+
+#[test]
+fn a_poll_beside_an_async_commit_that_fails_skips_nothing() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let options = Broker::options().maintenance(Maintenance::Manual);
+    let copier = Copier::new(options.open_in(disk.root())?, 1, 6)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    let doomed = copier.broker.create_topic("doomed", TopicOptions::new())?;
+    let mut transaction = copier.begin(&mut producer, &consumer.poll(NOW)?)?;
+    transaction.send(&doomed, Record::new("x"))?;
+    transaction.send_positions(&consumer)?;
+    copier.broker.delete_topic("doomed")?;
+
+    // The commit waits at its first sync until the next poll has returned.
+    let (resume, resumed) = std::sync::mpsc::channel::<()>();
+    let resumed = std::sync::Mutex::new(resumed);
+    disk.on_sync(move || {
+        let _ = resumed.lock().unwrap().recv();
+    });
+    let receipt = transaction.commit_async();
+    let records = consumer.poll(NOW)?;
+    drop(resume);
+    receipt.wait().unwrap_err();
+    let _ = copier.copy(&mut producer, &consumer, &records);
+    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+    assert_eq!(copier.copied(), Vec::from_iter(0..6));
+    Ok(())
+}
+
+#[test]
+fn a_commit_that_fails_at_any_sync_neither_skips_nor_doubles() -> Result<()> {
+    let mut errors = Vec::new();
+    for count in 0..8 {
+        let (disk, clock) = (
+            SimDisk::new(count),
+            annals::Clock::manual(Timestamp::from_millis(0)),
+        );
+        let options = Broker::options().maintenance(Maintenance::Manual);
+        let copier = Copier::new(options.clock(clock.clone()).open_in(disk.root())?, 1, 6)?;
+        let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+        let records = consumer.poll(NOW)?;
+        copier.copy(&mut producer, &consumer, &records)?;
+
+        let records = consumer.poll(NOW)?;
+        disk.inject(Fault::new(Operation::Sync).after(count));
+        let failure = copier.copy(&mut producer, &consumer, &records).err();
+        errors.extend(failure.map(|error| error.kind()));
+        disk.clear_faults();
+        copier.copies.partition(0)?.reopen()?;
+        clock.advance(LONG);
+        copier.broker.maintain();
+        copier.finish(&mut producer, &mut consumer);
+        assert_eq!(copier.copied(), Vec::from_iter(0..6), "sync {count}");
+    }
+    assert!(errors.contains(&ErrorKind::OutcomeUnknown), "{errors:?}");
+    Ok(())
+}
+
+#[test]
+fn a_job_does_not_end_after_its_only_transaction_was_dropped() -> Result<()> {
+    let copier = Copier::new(with_threads(), 1, 2)?;
+    let mut producer = copier.producer()?;
+    let mut consumer = copier
+        .member()
+        .transactional(&producer)
+        .until_end()
+        .build()?;
+    drop(copier.begin(&mut producer, &consumer.poll(LONG)?)?);
+    while !consumer.has_ended() {
+        let records = consumer.poll(LONG)?;
+        copier.copy(&mut producer, &consumer, &records)?;
+    }
+    assert_eq!(copier.copied(), [0, 1]);
+    Ok(())
+}
+
+#[test]
+fn a_typed_stream_copies_each_event_once_whatever_fails() -> Result<()> {
+    let copier = Copier::new(with_threads(), 2, 10)?;
+    let (source, copies) = (copier.source.typed::<u64>(), copier.copies.typed::<u64>());
+    source
+        .partition(0)?
+        .append([Record::new("no number")])
+        .wait()?;
+    let failed = copier.broker.create_topic("failed", TopicOptions::new())?;
+    let mut producer = copier.producer()?;
+    for seed in 0..8 {
+        let (group, mut random) = (format!("g{seed}"), fastrand::Rng::with_seed(seed));
+        let options = copier.broker.consumer().group(&group).until_end();
+        let stream = options.transactional(&producer).events(&source)?;
+        let mut stream = stream.retries(u32::MAX, NOW).dead_letters(&failed);
+        let start = Instant::now();
+        while !stream.has_ended() {
+            let mut step = || -> Result<()> {
+                let batch = stream.iter().take(random.usize(1..4));
+                let batch = batch.collect::<Result<Vec<_>>>()?;
+                let mut transaction = producer.begin()?;
+                for delivery in batch {
+                    match random.u8(..12) {
+                        _ if *delivery == 7 => delivery.reject("unlucky"),
+                        0 => return Ok(()),
+                        1 => delivery.retry("not now"),
+                        _ => {
+                            transaction.send_event(&copies, "", &(seed * 20 + *delivery))?;
+                            delivery.ack();
+                        }
+                    }
+                }
+                transaction.send_acks(&mut stream)?;
+                match random.u8(..5) {
+                    0 => transaction.abort(),
+                    _ => transaction.commit(),
+                }
+            };
+            if let Err(error) = step() {
+                assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
+            }
+            assert!(start.elapsed() < LONG, "seed {seed}: {stream:?}");
+        }
+        stream.close()?;
+        let expected = (0..(seed + 1) * 20).filter(|number| number % 20 != 7);
+        assert_eq!(copier.copied(), Vec::from_iter(expected), "seed {seed}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_transactional_stream_keeps_the_order_and_counts_its_retries() -> Result<()> {
+    let copier = Copier::new(with_threads(), 1, 2)?;
+    let failed = copier.broker.create_topic("failed", TopicOptions::new())?;
+    let mut producer = copier.producer()?;
+    let stream = copier.member().transactional(&producer).stream()?;
+    let mut stream = stream
+        .retries(2, Duration::from_millis(1))
+        .dead_letters(&failed);
+    for attempt in 1..=3 {
+        let delivery = stream.poll(LONG)?.unwrap();
+        assert_eq!((delivery.offset(), delivery.attempt()), (0, attempt));
+        let _aborted = producer.begin()?;
+        delivery.retry("not now");
+    }
+    let delivery = stream.poll(LONG)?.unwrap();
+    assert_eq!(delivery.offset(), 1);
+    // To acknowledge after the commit would store results without their position.
+    let refused = producer.begin()?.send_acks(&mut stream);
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
+    delivery.ack();
+    stream.close()?;
+
+    let mut automatic = copier.member().stream()?;
+    assert_eq!(automatic.consumer().committed(("t", 0))?, None);
+    let refused = producer.begin()?.send_acks(&mut automatic);
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::InvalidInput);
+    Ok(())
+}
+
+also_connected! {
+    a_job_does_not_end_after_its_only_transaction_was_dropped,
+    a_typed_stream_copies_each_event_once_whatever_fails,
+    a_transactional_stream_keeps_the_order_and_counts_its_retries,
+    an_abort_moves_the_consumer_back,
+    an_abort_before_the_first_positions_skips_nothing,
+    a_transaction_can_be_repeated_with_the_records_at_hand,
+    an_abort_keeps_a_seek_and_an_explicit_commit,
+    a_transaction_cannot_commit_a_poll_after_its_positions,
+    a_transaction_cannot_commit_results_of_a_revoked_partition,
+}
