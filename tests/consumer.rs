@@ -753,7 +753,49 @@ fn partitions_take_turns_when_not_all_can_be_read_ahead() -> annals::Result<()> 
     Ok(())
 }
 
+#[test]
+fn no_automatic_commit_passes_an_explicit_one_of_the_same_poll() -> annals::Result<()> {
+    let broker = manual();
+    let topic = topic(&broker, 2);
+    let member = |group: &str| broker.consumer().group(group).subscribe(["t"]);
+    let groups = ["closed", "revoked"];
+    let mut consumers = groups.map(|it| member(it).auto_commit_every(LONG).build().unwrap());
+    (0..2).for_each(|partition| append(&topic, partition, 0..2));
+    consumers.iter_mut().for_each(|it| drop(drain(it)));
+    append(&topic, 0, 2..10);
+    for (group, mut consumer) in groups.into_iter().zip(consumers) {
+        let records = consumer.poll_now()?;
+        consumer.commit_through(&records.first().unwrap()).wait()?;
+        if group == "revoked" {
+            consumer.subscribe(["another"])?;
+            consumer.poll_now()?;
+            assert_eq!(consumer.assignment(), []);
+        }
+        consumer.close()?;
+        let left = Vec::from_iter((3..10).map(|offset| (0, offset)));
+        assert_eq!(drain(&mut member(group).build()?), left, "{group}");
+    }
+    Ok(())
+}
+
+#[test]
+fn an_explicit_commit_also_holds_back_the_other_partitions_of_its_poll() -> annals::Result<()> {
+    let broker = manual();
+    let topic = topic(&broker, 2);
+    let member = broker.consumer().group("g").subscribe(["t"]);
+    let mut consumer = member.clone().auto_commit_every(LONG).build()?;
+    append(&topic, 1, 0..1);
+    consumer.poll(NOW)?;
+    (0..2).for_each(|partition| append(&topic, partition, 0..2));
+    assert_eq!(consumer.poll(NOW)?.len(), 4);
+    consumer.commit_offsets([(("t", 0), 1)]).wait()?;
+    consumer.close()?;
+    assert_eq!(drain(&mut member.build()?), [(0, 1), (1, 1), (1, 2)]);
+    Ok(())
+}
+
 also_connected! {
+    no_automatic_commit_passes_an_explicit_one_of_the_same_poll,
     a_poll_keeps_its_limits_but_returns_the_first_record_whatever_its_size,
     a_consumer_begins_and_seeks_where_it_is_told,
     a_paused_partition_rests_and_goes_on_where_it_was,

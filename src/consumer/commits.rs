@@ -17,7 +17,7 @@ use crate::receipt::{Appended, Receipt, RefusedCommit};
 use crate::record::{RecordRef, TopicPartition};
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::time::Duration;
@@ -32,12 +32,46 @@ pub(super) struct Commits {
     last: Mutex<BTreeMap<TopicPartition, (Committed, Arc<PendingCommit>)>>,
     /// The last commit that was sent. Its lock is taken after that of `last`.
     sent: Mutex<Option<SentCommit>>,
+    /// The program has committed a part of the last poll, and may never handle the rest.
+    partial: Mutex<Option<PartialCommit>>,
     /// The error of an automatic commit. The next automatic commit returns it.
     failure: Option<Error>,
     /// The cluster has not taken the start of the group, so it has to be committed again.
     is_start_lost: bool,
     /// The start of the group counts, but is not stored. Each poll tries to store it.
     is_start_unstored: bool,
+}
+
+/// The partitions for which the program has committed offsets of its own choice.
+struct PartialCommit {
+    /// The number of the last poll that had returned records.
+    poll: u64,
+    partitions: BTreeSet<TopicPartition>,
+}
+
+impl Commits {
+    /// Notes that a poll has returned records, so that those of earlier polls count as done.
+    pub(super) fn note_poll(&mut self) {
+        *self.partial.get_mut() = None;
+    }
+
+    /// Notes that the program has moved a position, which replaces an offset that it has chosen.
+    pub(super) fn note_seek(&mut self, partition: &TopicPartition) {
+        if let Some(partial) = self.partial.get_mut() {
+            partial.partitions.remove(partition);
+        }
+    }
+
+    /// The offset that an automatic commit stores. `None`: the group has that offset, or one that
+    /// the program has chosen.
+    pub(super) fn automatic_offset(&self, assigned: &Assigned) -> Option<u64> {
+        let offset = match (&*self.partial.lock(), &assigned.progress.last_poll) {
+            (Some(partial), _) if partial.partitions.contains(&assigned.partition) => None,
+            (Some(partial), Some((poll, offsets))) if partial.poll == *poll => Some(offsets.start),
+            _ => Some(assigned.finished_end()),
+        };
+        offset.filter(|offset| assigned.must_commit || assigned.committed != Some(*offset))
+    }
 }
 
 /// A commit that was sent to the cluster. If the program repeats it, as after each poll without
@@ -103,13 +137,19 @@ impl Consumer {
         if let Err(error) = self.options.broker.check_process() {
             return Receipt::done(Err(error));
         }
-        self.commit_offsets(self.committable().map(|assigned| {
+        *self.commits.partial.lock() = None;
+        let offsets = self.committable().map(|assigned| {
             let end = assigned.finished_end().min(self.position_in(assigned));
-            (assigned.partition.clone(), end)
-        }))
+            (assigned.partition.clone(), end.into())
+        });
+        self.commit_explicitly(offsets.collect())
     }
 
     /// Commits one record and all before it in its partition.
+    ///
+    /// From then on, no [automatic commit](crate::ConsumerOptions::auto_commit_every) covers the
+    /// rest of the last poll, in any partition, until another poll has returned records. So a
+    /// program can stop in the middle of a poll, and close the consumer.
     ///
     #[doc = example!(consumer)]
     /// let records = consumer.poll(Duration::ZERO)?;
@@ -137,7 +177,8 @@ impl Consumer {
 
     /// Commits these offsets.
     ///
-    /// Each is the offset of the next record to read, and can have a text beside it.
+    /// Each is the offset of the next record to read, and can have a text beside it. Automatic
+    /// commits hold back as after [`commit_through`](Self::commit_through).
     ///
     /// ```
     /// # use annals::{Broker, CommittedOffset, Record, TopicOptions};
@@ -163,6 +204,22 @@ impl Consumer {
             .into_iter()
             .map(|(partition, offset)| (partition.into(), offset.into()));
         let offsets: Vec<(TopicPartition, CommittedOffset)> = offsets.collect();
+        // In a forked child, nobody would release the locks.
+        if self.options.broker.check_process().is_ok()
+            && let Some(poll) = self.link.last_poll()
+        {
+            // The program may stop here, also if this commit fails.
+            let mut partial = self.commits.partial.lock();
+            let partitions = BTreeSet::new();
+            let partial = partial.get_or_insert(PartialCommit { poll, partitions });
+            partial
+                .partitions
+                .extend(offsets.iter().map(|(it, _)| it.clone()));
+        }
+        self.commit_explicitly(offsets)
+    }
+
+    fn commit_explicitly(&self, offsets: Vec<(TopicPartition, CommittedOffset)>) -> Receipt<()> {
         self.begin_commit(CommitKind::Explicit, offsets.clone())
             .inspect(|_| {
                 for (partition, committed) in &offsets {
@@ -308,10 +365,14 @@ impl Consumer {
     ) -> Result<Accepted> {
         // If a log was truncated or deleted, the next poll says so. The others are still committed.
         let is_wanted = |assigned: &Assigned| is_wanted(assigned) && assigned.can_commit();
+        let offset_of = |assigned: &Assigned| match kind {
+            CommitKind::Automatic => self.commits.automatic_offset(assigned),
+            _ => Some(assigned.finished_end()),
+        };
         // Other threads may finish records meanwhile, so each offset is read only once.
         let wanted: Vec<_> = (0..self.partitions.len())
             .filter(|index| is_wanted(&self.partitions[*index]))
-            .map(|index| (index, self.partitions[index].finished_end()))
+            .filter_map(|index| Some((index, offset_of(&self.partitions[index])?)))
             .collect();
         if wanted.is_empty() {
             self.options.broker.check()?;

@@ -202,7 +202,11 @@ impl Consumer {
             if let Some(found) = look(self).transpose() {
                 return Some(found);
             }
-            let is_due = |assigned: &Assigned| assigned.is_behind() && assigned.can_commit();
+            let is_due = |assigned: &Assigned| {
+                assigned.is_behind()
+                    && assigned.can_commit()
+                    && self.commits.automatic_offset(assigned).is_some()
+            };
             if self.alarm < self.next_auto_commit && self.partitions.iter().any(is_due) {
                 // An automatic commit that falls due must not wait for the next record.
                 self.alarm = self.next_auto_commit;
@@ -256,6 +260,7 @@ impl Consumer {
         let records = self.read(self.options.poll_records_max, self.options.poll_bytes_max)?;
         if self.group.is_some() && !records.is_empty() {
             self.note_poll(&records);
+            self.commits.note_poll();
         }
         Ok((!records.is_empty() || self.has_ended()).then_some(records))
     }
@@ -633,6 +638,7 @@ impl Consumer {
         assigned.seek(start)?;
         assigned.unfinished = Default::default();
         assigned.must_commit = true;
+        self.commits.note_seek(&assigned.partition);
         Ok(())
     }
 
@@ -818,7 +824,9 @@ impl Consumer {
     /// function](ConsumerOptions::on_rebalance). It returns when all commits are durable. A
     /// consumer that is dropped leaves its group as well, but commits nothing: the work on its last
     /// records may have ended in a panic.
-    /// So after a loop that has stopped in the middle of a poll, drop the consumer instead.
+    ///
+    /// If a loop stops in the middle of a poll, call [`commit_through`](Self::commit_through) for
+    /// its last record first. Closing does not pass that commit.
     ///
     #[doc = example!(topic)]
     /// let member = broker.consumer().group("billing").subscribe(["orders"]);

@@ -507,8 +507,8 @@ impl ConsumerOptions {
         /// acknowledged.
         ///
         /// The records of a poll count as done when the next poll begins, and when the consumer is
-        /// [closed](Consumer::close). So finish each poll before you close the consumer. If your
-        /// loop can stop at any record, use [`stream`](Self::stream) instead of `build`.
+        /// [closed](Consumer::close). To stop in the middle of a poll, call
+        /// [`Consumer::commit_through`] first, or use [`stream`](Self::stream) instead of `build`.
         ///
         /// If such a commit fails, a poll returns the error. An outage or a restart of the
         /// coordinator is only a `tracing` warning, because the consumer recovers by itself.

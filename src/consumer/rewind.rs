@@ -160,6 +160,11 @@ impl Link {
         guard
     }
 
+    /// The number of the last poll that has returned records.
+    pub(super) fn last_poll(&self) -> Option<u64> {
+        Some(self.lock().poll_count).filter(|count| *count > 0)
+    }
+
     /// Counts a poll that returns records, and returns its number.
     fn count_poll(&self) -> u64 {
         let mut state = self.lock();
