@@ -121,7 +121,7 @@ impl Consumer {
     ///
     /// # Errors
     /// Through the receipt:
-    /// - `Fenced`: the member has lost a partition, because it was late or its server has restarted.
+    /// - `Fenced`: the member has lost a partition, because it was late or its server restarted.
     /// - `InvalidInput`: the consumer has no group. `Conflict`: it is not a member, and the group
     ///   has members.
     /// - `NotFound`: a topic was deleted, or a partition does not belong to this consumer.
