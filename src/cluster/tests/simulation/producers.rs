@@ -3,6 +3,7 @@
 use super::reads::read_to;
 use super::*;
 use crate::cluster::raft::state_machine::initial_state;
+use crate::coordinator::{Init, Origin, ProducerEpoch, TransactionAction};
 use crate::error::Reason;
 use crate::log::producer_state::tests::{idempotent, marker, transactional};
 use crate::record::{Condition, Outcome, SealedBatch};
@@ -18,6 +19,31 @@ impl World {
     fn send_at(&self, number: u32, batch: SealedBatch, condition: Condition) -> Receipt {
         let log = self.orders_at(number);
         log.append_sealed(batch, Durability::Durable, condition)
+    }
+
+    /// Opens a producer's transaction `number` at the coordinator. Until that ends, the cluster
+    /// leaves it to the test to write the producer's markers up to this number.
+    async fn open_transaction(&self, id: i64, number: u32) {
+        let (broker, name) = (self.broker(1), id.to_string().into());
+        let change = async |action| {
+            let changed = broker.change_transaction(&name, action, None);
+            changed.await.unwrap();
+        };
+        let init = Init {
+            token: id,
+            timeout: Duration::from_secs(3600),
+            origin: Origin::Client,
+            current: None,
+        };
+        change(TransactionAction::Init(init)).await;
+        let producer = ProducerEpoch { id, epoch: 0 };
+        for _ in 1..number {
+            change(TransactionAction::AddPartitions(producer, Vec::new())).await;
+            let ended = broker.end_transaction(&name, producer, Outcome::Aborted, None);
+            ended.await.unwrap();
+        }
+        let partitions = vec![("orders", 0).into()];
+        change(TransactionAction::AddPartitions(producer, partitions)).await;
     }
 
     /// Sends a batch to two brokers at a time, until one of them acknowledges it. The other copies
@@ -61,6 +87,7 @@ fn each_batch_is_stored_once_whatever_happens_to_the_brokers() {
     crate::support::repeat("histories of producers in a cluster", goal, |seed| {
         Runtime::with_seed(seed).block_on(async {
             let mut world = World::with_orders().await;
+            world.open_transaction(1, 12).await;
             let (mut end, mut committed) = (1, vec![0]);
             for number in 0..12 {
                 let outcome = [Outcome::Aborted, Outcome::Committed][below(2) as usize];
@@ -116,6 +143,7 @@ fn a_consumer_without_a_replica_is_not_reset_into_an_open_transaction() {
     Runtime::with_seed(1).block_on(async {
         let mut world = World::with_orders().await;
         let (_, target) = world.add_broker().await;
+        world.open_transaction(1, 1).await;
         let batch = transactional((1, 0, 0), &[("key", "value")]);
         let sent = world.send_at(target, batch, Condition::InTransaction(0));
         assert_eq!(sent.await.unwrap().offset(), 1);
@@ -139,6 +167,7 @@ fn readers_wait_for_the_marker_with_and_without_a_replica() {
         let mut world = World::with_orders().await;
         let (source, target) = world.add_broker().await;
         for id in [1, 2] {
+            world.open_transaction(id, 1).await;
             let batch = transactional((id, 0, 0), &[("key", "value")]);
             world
                 .send_at(target, batch, Condition::InTransaction(0))
@@ -173,6 +202,41 @@ fn readers_wait_for_the_marker_with_and_without_a_replica() {
             .await
             .unwrap_err();
         assert_eq!(error.reason(), Some(Reason::InvalidTransactionState));
+    });
+}
+
+#[test]
+fn the_leader_aborts_only_the_transactions_that_the_catalog_does_not_know() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        world.open_transaction(2, 1).await;
+        for id in [1, 2] {
+            let batch = transactional((id, 0, 0), &[("key", "value")]);
+            let sent = world.send_at(1, batch, Condition::InTransaction(1));
+            sent.await.unwrap();
+        }
+        sleep(20_000).await;
+        for number in 1..=3 {
+            let log = world.orders_at(number);
+            assert_eq!((log.known_stable_offset(), log.known_offsets().end), (2, 4));
+        }
+    });
+}
+
+#[test]
+fn a_transaction_is_not_committed_after_another_broker_has_deleted_its_topic() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        world.open_transaction(1, 1).await;
+        let deletion = Command::DeleteTopic {
+            name: "orders".into(),
+            topic_id: ORDERS,
+        };
+        world.node(2).context.submit(deletion).await.unwrap();
+        let (broker, id) = (world.broker(1), "1".into());
+        let producer = ProducerEpoch { id: 1, epoch: 0 };
+        let commit = broker.end_transaction(&id, producer, Outcome::Committed, None);
+        assert_eq!(commit.await.unwrap_err().kind(), ErrorKind::NotFound);
     });
 }
 
