@@ -129,6 +129,12 @@ pub(crate) enum Command {
             serde(default, skip_serializing_if = "Option::is_none")
         )]
         transaction: Option<u32>,
+        /// A producer that the partition does not know has to begin with the sequence 0.
+        #[cfg_attr(
+            feature = "cluster",
+            serde(default, skip_serializing_if = "std::ops::Not::not")
+        )]
+        must_continue: bool,
         #[cfg_attr(feature = "cluster", serde(with = "serde_bytes"))]
         batch: Vec<u8>,
     },

@@ -5,7 +5,7 @@
 //! outcome, so the leader stores it once however often it is sent. After an error, the transfer
 //! waits for its other responses, and then begins again at its first batch.
 
-use crate::client::connection::{CLIENT_ID, Connection};
+use crate::client::connection::Connection;
 use crate::client::errors::{
     check, check_with, is_transient, is_unknown_topic, unanswered, with_kind,
 };
@@ -15,6 +15,7 @@ use crate::client::topics::{Address, NO_LEADER, Topics, by_topic};
 use crate::coordinator::ProducerEpoch;
 use crate::error::Reason;
 use crate::log::producers::sequence_after;
+use crate::protocol::CLIENT_ID;
 use crate::protocol::wire::produce_request::{PartitionProduceData, TopicProduceData};
 use crate::protocol::wire::{Bytes, InitProducerIdRequest, ProduceRequest, ProduceResponse};
 use crate::record::{

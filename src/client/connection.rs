@@ -2,6 +2,7 @@
 
 use crate::client::errors::{check, check_with};
 use crate::client::options::{ClientOptions, Login};
+use crate::protocol::CLIENT_ID;
 use crate::protocol::scram::{self, ClientLogin};
 use crate::protocol::wire::{self, *};
 use crate::{Cause, Error, ErrorKind, Result};
@@ -11,9 +12,6 @@ use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
-
-/// The name of this client in a broker's logs and quotas, unless a member has its own.
-pub(super) const CLIENT_ID: &str = "annals";
 
 /// The largest response to a fetch. Memory is allocated only for the bytes that arrive.
 const FETCH_LEN_MAX: usize = 256 << 20;

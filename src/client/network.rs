@@ -1,9 +1,10 @@
 //! Finds the broker for a request, keeps idle connections, and retries.
 
-use crate::client::connection::{Api, CLIENT_ID, Connection, Effect};
+use crate::client::connection::{Api, Connection, Effect};
 use crate::client::errors::{check_with, closed, is_transient, only, with_kind};
 use crate::client::options::ClientOptions;
 use crate::error::Reason;
+use crate::protocol::CLIENT_ID;
 use crate::protocol::wire::metadata_request::MetadataRequestTopic;
 use crate::protocol::wire::metadata_response::MetadataResponseTopic;
 use crate::protocol::wire::{Endpoint, FindCoordinatorRequest, MetadataRequest, to_i32};

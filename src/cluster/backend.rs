@@ -5,7 +5,9 @@ use crate::broker::{Alteration, Backend, Broker, Leaders};
 use crate::cluster::message::{Query, ReadRequest, ReadResponse};
 use crate::cluster::node::Node;
 use crate::cluster::replicas::poisoned;
-use crate::cluster::types::{PROCESSES_LEVEL, TRANSACTION_START_LEVEL, ensure_reached};
+use crate::cluster::types::{
+    FIRST_SEQUENCE_LEVEL, PROCESSES_LEVEL, TRANSACTION_START_LEVEL, ensure_reached,
+};
 use crate::coordinator;
 use crate::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets};
 use crate::partition::{AtEnd, Condition, Partition, Route};
@@ -301,11 +303,15 @@ impl Route for ShardRoute {
         if !batch.batch().is_control() {
             node(&self.node)?.statuses.ensure_room(self.shard)?;
         }
+        // Until all brokers know the rule, a partition takes any first sequence, as in Kafka.
+        let must_continue = batch.must_continue
+            && node(&self.node)?.context.metadata.placement().level >= FIRST_SEQUENCE_LEVEL;
         let command = Command::Append {
             topic_id: self.topic_id,
             partition: self.partition,
             expected_end: condition.expected_end(),
             transaction: condition.transaction(),
+            must_continue,
             batch: batch.into_bytes(),
         };
         self.submit(command, done)

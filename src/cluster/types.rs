@@ -35,6 +35,8 @@ pub(crate) const TRANSACTION_START_LEVEL: u32 = 3;
 pub(crate) const GROWTH_LEVEL: u32 = 3;
 /// From this level on, the catalog applies `TransactionRules::Present`.
 pub(crate) const TRANSACTION_RULES_LEVEL: u32 = 4;
+/// From this level on, an append can demand that a new producer begins with the sequence 0.
+pub(crate) const FIRST_SEQUENCE_LEVEL: u32 = 4;
 
 /// The level from which all brokers know a command.
 pub(crate) fn level_of(command: &Command) -> u32 {
@@ -43,6 +45,10 @@ pub(crate) fn level_of(command: &Command) -> u32 {
             GROWTH_LEVEL
         }
         Command::PurgeTombstones { .. } => PURGES_LEVEL,
+        Command::Append {
+            must_continue: true,
+            ..
+        } => FIRST_SEQUENCE_LEVEL,
         Command::Append { .. }
         | Command::DeleteRecords { .. }
         | Command::ForgetProducers { .. }

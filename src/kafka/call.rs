@@ -8,7 +8,7 @@ use crate::coordinator::MemberId;
 use crate::group::OFFSETS_TOPIC;
 use crate::kafka::access::{Access, Operation, Resource};
 use crate::kafka::codes::Answer;
-use crate::kafka::first_batches::FirstBatches;
+use crate::kafka::gaps::Gaps;
 use crate::kafka::group_settings::GroupSettingsStore;
 use crate::kafka::leaders::ClusterView;
 use crate::kafka::memory::{Memory, Reservation};
@@ -39,6 +39,7 @@ pub(crate) struct Service {
     pub(crate) options: KafkaOptions,
     pub(crate) users: Users,
     pub(crate) group_settings: GroupSettingsStore,
+    pub(crate) gaps: Gaps,
     pub(crate) memory: Arc<Memory>,
     /// Limits how many compressed batches are checked at a time. Each may expand to many megabytes.
     pub(crate) decompression: Arc<Memory>,
@@ -60,7 +61,6 @@ pub(crate) struct Session {
     /// The address at which this client can reach this server.
     pub(crate) endpoint: Endpoint,
     pub(crate) login: Mutex<Login>,
-    pub(crate) first_batches: FirstBatches,
     /// Whether the client has said in ApiVersions that it is Apache Kafka's library for Java.
     pub(crate) is_java: AtomicBool,
 }
@@ -138,6 +138,7 @@ impl Service {
             broker: broker.clone(),
             users: Users::new(broker, std::mem::take(&mut options.passwords))?,
             group_settings: GroupSettingsStore::new(broker),
+            gaps: Gaps::default(),
             memory: Memory::new(options.memory_bytes_max),
             decompression: Memory::new(decompressed_bytes),
             advertised: advertised.map_err(|error: Error| error.at("the advertised address"))?,
@@ -248,7 +249,6 @@ impl Session {
             client_address: client,
             endpoint: service.endpoint(local),
             login: Mutex::new(login),
-            first_batches: FirstBatches::default(),
             is_java: AtomicBool::new(false),
         })
     }

@@ -23,7 +23,7 @@
 //     coordination  the way of such a function to the coordinator of the groups
 //     call          what such a function can use: the broker, the client, permissions, a timeout
 //     leaders  options  users  group_settings  stored  access  tls  memory  partition_lists  socket
-//     first_batches
+//     gaps
 
 mod access;
 mod apis;
@@ -33,7 +33,7 @@ mod configs;
 mod connection;
 mod coordination;
 mod fetch;
-mod first_batches;
+mod gaps;
 mod group_settings;
 mod groups;
 mod heartbeats;

@@ -4,6 +4,7 @@ use crate::error::Reason;
 use crate::kafka::access::Operation;
 use crate::kafka::call::{Call, Reply};
 use crate::kafka::codes::{self, Answer, outcome};
+use crate::kafka::gaps::NumberedBatch;
 use crate::kafka::memory::Reservation;
 use crate::kafka::scram::secret_bytes;
 use crate::kafka::transactions::{init_transactional_id, transaction_of};
@@ -27,7 +28,6 @@ use crate::settings::Compaction;
 use crate::topic::Topic;
 
 use std::future::poll_fn;
-use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -51,25 +51,23 @@ const RECORD_ERRORS_MAX: usize = 10_000;
 struct Append {
     topic: Topic,
     partition: Partition,
-    receipt: Arc<Receipt>,
+    receipt: Receipt,
     /// The time that the batch was stamped with, or -1.
     log_append_time_ms: i64,
     condition: Condition,
+    /// The batch, if its client may still send an earlier one.
+    maybe_early: Option<NumberedBatch>,
 }
 
 pub(crate) async fn produce(call: Call, request: ProduceRequest) -> Reply<ProduceResponse> {
     let deadline = Instant::now() + ROOM_TIMEOUT;
-    let first_batches = &call.session.first_batches;
     let mut topics = Vec::new();
     for sent in &request.topic_data {
         let topic = call.topic(&sent.name, Operation::Write);
         let mut appends = Vec::new();
         for data in &sent.partition_data {
             let begin = |topic| begin_append(&call, &request, topic, data, deadline);
-            let append = topic.clone().and_then(begin);
-            let receipt = append.as_ref().ok().map(|it| &it.receipt);
-            first_batches.note(&sent.name, data, receipt);
-            appends.push(append);
+            appends.push(topic.clone().and_then(begin));
         }
         topics.push(appends);
     }
@@ -90,7 +88,6 @@ pub(crate) async fn produce(call: Call, request: ProduceRequest) -> Reply<Produc
         for (data, append) in topic.partition_data.iter().zip(appends) {
             let finished = finish_append(&call, append).await;
             let (error_code, error_message) = outcome(&finished);
-            first_batches.note_response(&topic.name, data, error_code);
             let refused = |_| {
                 message!(PartitionProduceResponse {
                     base_offset: -1,
@@ -140,14 +137,18 @@ fn begin_append(
         acks => refuse!(INVALID_REQUIRED_ACKS, "acks is {acks}: expected 0, 1 or -1"),
     };
     topic.ensure_not_internal()?;
-    let (partition, _) = call.cluster().open(&topic, data.index, -1)?;
-    let first_batches = &call.session.first_batches;
-    first_batches.ensure_in_order(&partition, data, deadline)?;
-    partition.wait_for_leader(deadline.saturating_duration_since(Instant::now()))?;
     let bytes = data.records.as_deref().unwrap_or_default();
+    let producer = BatchRef::unverified(bytes).and_then(|batch| batch.producer());
+    let numbered = producer.map(|producer| NumberedBatch::new(topic.id(), data.index, producer));
+    let gaps = &call.service().gaps;
+    let is_oldest = numbered.is_some_and(|batch| gaps.note_arrival(batch, &call.client_id));
+    let maybe_early = if is_oldest { None } else { numbered };
+    let (partition, _) = call.cluster().open(&topic, data.index, -1)?;
+    partition.wait_for_leader(deadline.saturating_duration_since(Instant::now()))?;
     let reservation = reserve_decompression(call, bytes)?;
-    let batch = partition.seal(bytes)?;
+    let mut batch = partition.seal(bytes)?;
     drop(reservation);
+    batch.must_continue = maybe_early.is_some();
     let mut condition = Condition::None;
     if batch.batch().is_transactional() {
         let id = request.transactional_id.as_deref();
@@ -161,8 +162,9 @@ fn begin_append(
         TimestampSource::Producer => -1,
     };
     Ok(Append {
-        receipt: Arc::new(partition.append_sealed(batch, durability, condition)),
+        receipt: partition.append_sealed(batch, durability, condition),
         condition,
+        maybe_early,
         topic,
         partition,
         log_append_time_ms,
@@ -213,6 +215,7 @@ async fn finish_append(call: &Call, append: Answer<Append>) -> Answer<PartitionP
         receipt,
         log_append_time_ms,
         condition,
+        maybe_early,
     } = append?;
     let stored = call.wait_for_leader(&receipt, &topic, &partition).await;
     if let Err(error) = &stored
@@ -221,6 +224,14 @@ async fn finish_append(call: &Call, append: Answer<Append>) -> Answer<PartitionP
     {
         // This broker may have taken the client's last transaction for the open one. Clients retry
         // after this code, and then find out whether theirs has really ended.
+        refuse!(NOT_ENOUGH_REPLICAS, "{error}");
+    }
+    if let Err(error) = &stored
+        && error.reason() == Some(Reason::OutOfOrderSequence)
+        && let Some(batch) = maybe_early
+    {
+        call.service().gaps.note_refusal(batch);
+        // Clients retry after this code with the same sequences, and know that nothing was stored.
         refuse!(NOT_ENOUGH_REPLICAS, "{error}");
     }
     let Some(stored) = stored? else {

@@ -455,9 +455,7 @@ impl Log {
         self.shared.check_writable()?;
         let mut writer = self.lock_writer_for(sealed.batch())?;
         let truncations = writer.truncations;
-        let admission = self
-            .producer_state
-            .check(sealed.batch(), condition.transaction())?;
+        let admission = self.producer_state.check(sealed, condition.transaction())?;
         let offsets = match admission {
             Admission::Duplicate(offsets) => offsets,
             Admission::Append => {

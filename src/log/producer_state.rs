@@ -16,7 +16,7 @@ use crate::log::state::{State, StateFile};
 use crate::log::transactions::TransactionIndex;
 use crate::log::upkeep::UpkeepGuard;
 use crate::log::{Cleanup, Log, Revision};
-use crate::record::{AbortedTransaction, BatchRef};
+use crate::record::{AbortedTransaction, BatchRef, SealedBatch};
 use crate::segment::{Frames, Segment};
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
@@ -336,9 +336,18 @@ impl ProducerState {
         !self.is_used.swap(true, Ordering::AcqRel)
     }
 
-    /// As [`Producers::check`].
-    pub(super) fn check(&self, batch: BatchRef<'_>, transaction: Option<u32>) -> Result<Admission> {
-        self.current.lock().producers.check(batch, transaction)
+    /// As [`Producers::check`], and as [`Producers::ensure_continues`] if the batch asks for that.
+    pub(super) fn check(
+        &self,
+        sealed: &SealedBatch,
+        transaction: Option<u32>,
+    ) -> Result<Admission> {
+        let producers = &self.current.lock().producers;
+        let admission = producers.check(sealed.batch(), transaction)?;
+        if sealed.must_continue {
+            producers.ensure_continues(sealed.batch())?;
+        }
+        Ok(admission)
     }
 
     /// Notes a batch that was written at `time`. The caller holds the writer lock, and has not

@@ -7,9 +7,9 @@
 //! [`Producers`] is plain data. The party that gives out the offsets checks batches against it.
 //! That is the log, unless its batches arrive with their offsets.
 
-use crate::Result;
 use crate::error::Reason;
 use crate::record::{BatchProducer, BatchRef, Marker, Outcome};
+use crate::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -103,6 +103,21 @@ impl Producers {
             // It may have been forgotten, so any sequence is right.
             None => self.ensure_room().map(|()| Admission::Append),
         }
+    }
+
+    /// Fails if a batch that `check` has admitted could overtake the first ones of its producer.
+    ///
+    /// `check` takes any sequence from a producer that it has no batch of, because the producer may
+    /// have been forgotten. That is only right if the producer has no earlier batch on its way.
+    pub(crate) fn ensure_continues(&self, batch: BatchRef<'_>) -> Result<()> {
+        let Some(sender) = batch.producer() else {
+            return Ok(());
+        };
+        let next_sequence = self.0.get(&sender.id).and_then(|known| known.next_sequence);
+        if next_sequence.is_none() && sender.base_sequence != 0 {
+            return Err(out_of_order(sender, 0));
+        }
+        Ok(())
     }
 
     fn ensure_room(&self) -> Result<()> {
@@ -288,11 +303,7 @@ impl Producer {
             self.next_sequence.unwrap_or(base_sequence)
         };
         if base_sequence != expected {
-            let error = error!(
-                Conflict,
-                "expected the sequence {expected} from producer {id}, found {base_sequence}"
-            );
-            return Err(error.because(Reason::OutOfOrderSequence));
+            return Err(out_of_order(sender, expected));
         }
         Ok(Admission::Append)
     }
@@ -320,6 +331,15 @@ impl Producer {
         self.transaction_start = None;
         self.ended = Some((marker.transaction, offset));
     }
+}
+
+fn out_of_order(sender: BatchProducer, expected: i32) -> Error {
+    let (id, found) = (sender.id, sender.base_sequence);
+    error!(
+        Conflict,
+        "expected the sequence {expected} from producer {id}, found {found}"
+    )
+    .because(Reason::OutOfOrderSequence)
 }
 
 /// The count of records that the batch had when it was sent. Compaction does not change it.

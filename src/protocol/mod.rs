@@ -15,3 +15,6 @@ pub(crate) mod codes;
 
 pub(crate) mod configs;
 pub(crate) mod scram;
+
+/// The name that the client of this crate gives itself in its requests.
+pub(crate) const CLIENT_ID: &str = "annals";

@@ -59,6 +59,9 @@ impl Condition {
 pub(crate) struct SealedBatch {
     /// Room for the frame, and the batch.
     framed: Vec<u8>,
+    /// Earlier batches of the producer may still come, so a partition that does not know the
+    /// producer takes this batch only if it has the sequence 0.
+    pub(crate) must_continue: bool,
 }
 
 debug!(SealedBatch, |sealed| len: sealed.batch().count(), bytes: sealed.batch().bytes.len());
@@ -121,9 +124,7 @@ impl SealedBatch {
 
     /// A copy of a batch that was checked against its topic's settings, and finished.
     pub(crate) fn from_batch(batch: &mut Batch) -> Self {
-        Self {
-            framed: batch.framed(0).to_vec(),
-        }
+        Self::new(batch.framed(0).to_vec())
     }
 
     /// A batch that another broker has sealed. `None`: it was damaged on the way.
@@ -151,8 +152,13 @@ impl SealedBatch {
     }
 
     fn copy(bytes: &[u8]) -> Self {
+        Self::new([&[0; FRAME_LEN], bytes].concat())
+    }
+
+    fn new(framed: Vec<u8>) -> Self {
         Self {
-            framed: [&[0; FRAME_LEN], bytes].concat(),
+            framed,
+            must_continue: false,
         }
     }
 
@@ -204,7 +210,7 @@ impl SealedBatch {
     pub(crate) fn compress(self, compression: Compression) -> Result<Self> {
         let batch = self.batch();
         let framed = batch.with_records(&batch.plain_records()?, batch.count(), compression)?;
-        Ok(Self { framed })
+        Ok(Self { framed, ..self })
     }
 
     /// Gives a client's batch the codec of its topic. The limit applies to the result as well.

@@ -185,7 +185,13 @@ say("produce, acks 0, wrong checksum", produce(batch(wrong=1), acks=0, connectio
 answer = main.ask(22, 1, text(None) + i32(60000))
 answer.take("i"), answer.take("h")
 me, epoch = answer.take("q"), answer.take("h")
-def numbered(sequence, who=None, term=None): return produce(batch([b"x"] * 2, producer=(me if who is None else who, epoch if term is None else term, sequence)), partition=1)
+def numbered(sequence, who=None, term=None):
+    """Like a client, this retries after NOT_ENOUGH_REPLICAS, by which annals waits for earlier batches."""
+    for _ in range(100):
+        result = produce(batch([b"x"] * 2, producer=(me if who is None else who, epoch if term is None else term, sequence)), partition=1)
+        if result[0] != 19: break
+        time.sleep(0.1)
+    return result
 for what, result in [("sequence 0", numbered(0)), ("sequence 0 again", numbered(0)), ("sequence 4 after 0..1", numbered(4)), ("sequence 2", numbered(2)),
                      ("sequences 4 to 12", [numbered(n)[0] for n in range(4, 14, 2)]), ("sequence 12 again", numbered(12)), ("sequence 0, older than five batches", numbered(0)),
                      ("next epoch, sequence 5", numbered(5, term=epoch + 1)), ("next epoch, sequence 0", numbered(0, term=epoch + 1)), ("old epoch", numbered(14)),

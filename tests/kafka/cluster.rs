@@ -308,6 +308,27 @@ fn clients_lose_nothing_when_the_leader_is_cut_off() {
     });
 }
 
+/// librdkafka would conclude from the success of the second batch that the first one is stored.
+#[test]
+fn no_batch_overtakes_one_that_another_broker_has_refused() {
+    let three = Three::start(3);
+    let assert_is_refused = |id, sequence| {
+        wait_for("the leader to refuse the batch", || {
+            let mut leader = three.client(three.partition(1)?.leader_id);
+            let (code, _) = leader.produce("orders", 0, numbered_batch(id, 0, sequence));
+            assert!([6, 7, 19].contains(&code), "the code is {code}");
+            (code == 19).then_some(())
+        })
+    };
+    assert_is_refused(7, 3);
+    assert_eq!(three.produce(1, &numbered_batch(7, 0, 0)).1, 0);
+    assert_is_refused(7, 6);
+    assert_eq!(three.produce(1, &numbered_batch(7, 0, 3)).1, 3);
+
+    // A producer that has no earlier batch goes on.
+    three.produce_anywhere(&produce("orders", 0, numbered_batch(8, 0, 30)));
+}
+
 #[test]
 fn a_broker_that_restarts_without_a_server_gets_no_clients() {
     let mut three = Three::start(2);

@@ -120,7 +120,7 @@ fn an_idempotent_producer_stores_each_batch_once() {
     let mut send =
         |epoch, sequence| client.produce("orders", 0, numbered_batch(id, epoch, sequence));
     assert_eq!([send(0, 0), send(0, 0)], [(0, 0), (0, 0)]);
-    assert_eq!([send(0, 6), send(0, 3)], [(45, -1), (0, 3)]);
+    assert_eq!([send(0, 6), send(0, 3)], [(19, -1), (0, 3)]);
     assert_eq!([send(1, 0), send(0, 6)], [(0, 6), (47, -1)]);
 
     let topic = message!(describe_producers_request::TopicRequest {
@@ -142,24 +142,60 @@ fn an_idempotent_producer_stores_each_batch_once() {
 }
 
 #[test]
-fn no_batch_overtakes_the_first_one_of_its_producer() {
+fn no_batch_overtakes_the_first_one_of_its_producer_on_any_connection() {
     let fixture = Fixture::new();
-    let (mut client, mut other) = (fixture.client(), fixture.client());
-    let mut send = |id, sequence| client.produce("late", 0, numbered_batch(id, 0, sequence));
-    assert_eq!([send(7, 0), send(8, 0)], [(3, -1); 2]);
+    let send = |sequence| {
+        let batch = numbered_batch(7, 0, sequence);
+        fixture.client().produce("late", 0, batch)
+    };
+    assert_eq!(send(0), (3, -1));
     let options = TopicOptions::new();
     fixture.broker.create_topic("late", options).unwrap();
 
     // The client has sent these before it heard of the failure.
-    assert_eq!([send(7, 3), send(7, 6)], [(19, -1); 2]);
-    let repeated = [send(7, 0), send(7, 3), send(7, 6)];
-    assert_eq!(repeated, [(0, 0), (0, 3), (0, 6)]);
+    assert_eq!([send(3), send(6), send(3)], [(19, -1); 3]);
+    assert_eq!([send(0), send(3), send(6)], [(0, 0), (0, 3), (0, 6)]);
+}
 
-    // The first batch can also be repeated through another connection.
-    assert_eq!(other.produce("late", 0, numbered_batch(8, 0, 0)), (0, 9));
-    assert_eq!(send(8, 3), (0, 12));
-    // The partition may have forgotten a producer, which then goes on with any sequence.
-    assert_eq!(send(9, 30), (0, 15));
+/// After OUT_OF_ORDER_SEQUENCE_NUMBER, librdkafka gives new numbers to all its unconfirmed batches.
+#[test]
+fn a_gap_is_final_only_when_the_client_has_no_earlier_batch() {
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
+    let mut send = |batch| client.produce("orders", 0, batch);
+    for id in [7, 8] {
+        assert_eq!(send(numbered_batch(id, 0, 0)).0, 0);
+    }
+    // Producer 7 has a batch with the sequence 3 that is damaged on each attempt. Producer 8 has
+    // none. Producer 7 begins first, so that it waits for at least as long.
+    let mut damaged = numbered_batch(7, 0, 3);
+    *damaged.last_mut().unwrap() ^= 1;
+    let mut retry_from_the_damaged_batch = || {
+        assert_eq!(send(damaged.clone()), (2, -1));
+        assert_eq!(send(numbered_batch(7, 0, 6)), (19, -1));
+    };
+    let code = wait_for("the final refusal", || {
+        retry_from_the_damaged_batch();
+        let (code, _) = fixture
+            .client()
+            .produce("orders", 0, numbered_batch(8, 0, 6));
+        (code != 19).then_some(code)
+    });
+    assert_eq!(code, 45);
+    retry_from_the_damaged_batch();
+}
+
+#[test]
+fn a_producer_that_the_partition_does_not_know_goes_on_with_its_oldest_batch() {
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
+    let mut send = |sequence| client.produce("orders", 0, numbered_batch(7, 0, sequence));
+    assert_eq!([send(30), send(33)], [(19, -1); 2]);
+    wait_for("the batches to be stored", || {
+        // The second batch is never stored before the first one.
+        (send(30).0 == 0 || send(33).0 == 0).then_some(())
+    });
+    assert_eq!([send(30), send(33)], [(0, 0), (0, 3)]);
 }
 
 #[test]

@@ -178,12 +178,14 @@ impl State {
                 partition,
                 expected_end,
                 transaction,
+                must_continue,
                 batch,
             } => {
                 return shard.append(
                     (*topic_id, *partition),
                     *expected_end,
                     *transaction,
+                    *must_continue,
                     batch,
                     self.epoch,
                 );

@@ -63,6 +63,7 @@ impl ShardState {
         key: (u128, u32),
         expected_end: Option<u64>,
         transaction: Option<u32>,
+        must_continue: bool,
         batch: &[u8],
         epoch: u32,
     ) -> Outcome {
@@ -80,6 +81,9 @@ impl ShardState {
         let batch = batch.ok_or_else(|| error!(InvalidInput, "the batch is damaged"))?;
         if let Admission::Duplicate(offsets) = producers.check(batch, transaction)? {
             return Ok(offsets);
+        }
+        if must_continue {
+            producers.ensure_continues(batch)?;
         }
         producers.note(batch, *end);
         let count = batch.next_offset();

@@ -1194,6 +1194,7 @@ fn append(topic_id: u128, partition: u32) -> Command {
         partition,
         expected_end: None,
         transaction: None,
+        must_continue: false,
         batch: batch.framed(0)[FRAME_LEN..].to_vec(),
     }
 }
@@ -1357,6 +1358,7 @@ fn wrong_proposals_stop_no_shard() {
         partition: 0,
         expected_end: None,
         transaction: None,
+        must_continue: false,
         batch: vec![0; 65 << 20],
     };
     let own = "__consumer_offsets";

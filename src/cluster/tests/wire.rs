@@ -49,6 +49,7 @@ fn commands() -> Vec<Command> {
             partition: 2,
             expected_end: Some(3),
             transaction: None,
+            must_continue: false,
             batch: vec![4, 5],
         },
         Command::DeleteRecords {
@@ -258,6 +259,7 @@ fn the_bytes_of_an_entry_stay_the_same() {
         partition: 0x0b,
         expected_end: None,
         transaction: None,
+        must_continue: false,
         batch: vec![0xcc, 0xcd],
     };
     let proposal = Proposal::new(
