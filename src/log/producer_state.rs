@@ -10,7 +10,7 @@
 use crate::disk::Directory;
 use crate::error::unless;
 use crate::health::{Activity, queue_event};
-use crate::log::producers::{Admission, ProducerDescription, Producers};
+use crate::log::producers::{Admission, ForgottenBatches, ProducerDescription, Producers};
 use crate::log::segments::Extent;
 use crate::log::state::{State, StateFile};
 use crate::log::transactions::TransactionIndex;
@@ -43,6 +43,8 @@ pub(crate) struct ProducerState {
     is_used: AtomicBool,
     /// Batches are added under the writer lock, before they become visible.
     current: Mutex<Snapshot>,
+    /// It is locked after `current`.
+    forgotten: Mutex<ForgottenBatches>,
     /// What the file has. `None`: it is missing or of no use.
     saved: Mutex<Option<Saved>>,
 }
@@ -73,14 +75,15 @@ struct Saved {
 }
 
 impl Snapshot {
-    /// `time` is when the batch was appended, by the log's clock.
-    fn note(&mut self, batch: BatchRef<'_>, time: u32) {
-        if batch.producer().is_some() {
-            self.producers.note(batch, batch.base_offset());
-            self.transactions.note(batch);
-            self.hours
-                .insert(time / SECONDS_PER_HOUR, batch.next_offset());
+    /// `time` is when the batch was appended, by the log's clock. Returns the evicted producers.
+    fn note(&mut self, batch: BatchRef<'_>, time: u32) -> Producers {
+        if batch.producer().is_none() {
+            return Producers::default();
         }
+        self.transactions.note(batch);
+        self.hours
+            .insert(time / SECONDS_PER_HOUR, batch.next_offset());
+        self.producers.note(batch, batch.base_offset())
     }
 
     /// Whether a replay from this snapshot on gives the state of a log.
@@ -342,6 +345,9 @@ impl ProducerState {
         sealed: &SealedBatch,
         transaction: Option<u32>,
     ) -> Result<Admission> {
+        if let Some(offsets) = self.find_forgotten(sealed.batch()) {
+            return Ok(Admission::Duplicate(offsets));
+        }
         let producers = &self.current.lock().producers;
         let admission = producers.check(sealed.batch(), transaction)?;
         if sealed.must_continue {
@@ -350,12 +356,24 @@ impl ProducerState {
         Ok(admission)
     }
 
+    /// The offsets of a batch that the log has stored before it forgot the producer.
+    pub(crate) fn find_forgotten(&self, batch: BatchRef<'_>) -> Option<Range<u64>> {
+        let id = batch.producer()?.id;
+        if self.current.lock().producers.contains(id) {
+            return None;
+        }
+        self.forgotten.lock().find(batch)
+    }
+
     /// Notes a batch that was written at `time`. The caller holds the writer lock, and has not
     /// published the new end yet. Otherwise a reader could take an open transaction for committed.
     pub(super) fn note_locked(&self, log: &Log, batch: BatchRef<'_>, time: u32) {
         debug_assert!(self.is_used() && log.bounds.end() == batch.base_offset());
         let mut current = self.current.lock();
-        current.note(batch, time);
+        let evicted = current.note(batch, time);
+        if !evicted.is_empty() {
+            self.forgotten.lock().add(evicted);
+        }
         if batch.is_transactional() {
             log.bounds.set_first_open(current.transactions.first_open());
         }
@@ -438,7 +456,8 @@ impl ProducerState {
     /// As [`Producers::forget_before`].
     pub(crate) fn forget_before(&self, offset: u64) {
         let mut current = self.current.lock();
-        current.producers.forget_before(offset);
+        let expired = current.producers.forget_before(offset);
+        self.forgotten.lock().add(expired);
         current.hours.retain(|_, end| *end > offset);
     }
 
@@ -468,6 +487,8 @@ pub(super) fn load(upkeep: &UpkeepGuard<'_>) -> Result<()> {
 fn replace_snapshot(log: &Log, state: &State) -> Result<Option<u64>> {
     let this = &log.producer_state;
 
+    // After a truncation or a failed sync, the log may not have these batches any more.
+    *this.forgotten.lock() = ForgottenBatches::default();
     let mut snapshot = std::mem::take(&mut *this.current.lock());
     let can_continue = log.loads_incrementally()
         && snapshot.next_offset > 0

@@ -20,6 +20,8 @@ const BATCHES_MAX: usize = 5;
 const PRODUCERS_MAX: usize = 10_000;
 /// This many are forgotten at once at the limit, because finding the oldest visits all of them.
 const EVICTED_COUNT: usize = PRODUCERS_MAX / 10;
+/// The most batches of forgotten producers that a log still recognizes. Each takes 32 bytes.
+const FORGOTTEN_BATCHES_MAX: usize = 32_768;
 
 /// What has to happen to a batch that is not refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -130,17 +132,19 @@ impl Producers {
         Ok(())
     }
 
-    /// Notes a batch or a marker that was stored at `offset`.
-    pub(crate) fn note(&mut self, batch: BatchRef<'_>, offset: u64) {
+    /// Notes a batch or a marker that was stored at `offset`. Returns the producers that were
+    /// forgotten to make room.
+    pub(crate) fn note(&mut self, batch: BatchRef<'_>, offset: u64) -> Self {
+        let mut evicted = Self::default();
         let Some(sender) = batch.producer() else {
-            return;
+            return evicted;
         };
         let marker = batch.marker();
         if batch.is_control() && marker.is_none() {
-            return;
+            return evicted;
         }
         if self.0.len() >= PRODUCERS_MAX && !self.0.contains_key(&sender.id) {
-            self.forget_oldest();
+            evicted = self.forget_oldest();
         }
         let producer = self.0.entry(sender.id).or_insert_with(|| Producer {
             epoch: sender.epoch,
@@ -157,20 +161,28 @@ impl Producers {
             Some(marker) => producer.note_marker(marker, offset),
             None => producer.note_batch(batch, sender, offset),
         }
+        evicted
     }
 
-    fn forget_oldest(&mut self) {
+    fn forget_oldest(&mut self) -> Self {
         let idle = self.0.values().filter(|known| known.can_be_forgotten());
         let mut offsets: Vec<_> = idle.map(|known| known.last_offset).collect();
         offsets.sort_unstable();
-        self.forget_before(offsets.get(EVICTED_COUNT).copied().unwrap_or(u64::MAX));
+        self.forget_before(offsets.get(EVICTED_COUNT).copied().unwrap_or(u64::MAX))
     }
 
     /// Forgets the producers that have written nothing from `offset` on, except those with an open
-    /// transaction.
-    pub(crate) fn forget_before(&mut self, offset: u64) {
-        self.0
-            .retain(|_, known| known.last_offset >= offset || !known.can_be_forgotten());
+    /// transaction. Returns those that were forgotten.
+    pub(crate) fn forget_before(&mut self, offset: u64) -> Self {
+        let is_kept = |known: &Producer| known.last_offset >= offset || !known.can_be_forgotten();
+        let all = std::mem::take(&mut self.0).into_iter();
+        let (kept, forgotten) = all.partition(|(_, known)| is_kept(known));
+        self.0 = kept;
+        Self(forgotten)
+    }
+
+    pub(super) fn contains(&self, producer_id: i64) -> bool {
+        self.0.contains_key(&producer_id)
     }
 
     /// Whether a replay of the log needs the header of this stored batch to reach this state.
@@ -330,6 +342,47 @@ impl Producer {
     fn note_marker(&mut self, marker: Marker, offset: u64) {
         self.transaction_start = None;
         self.ended = Some((marker.transaction, offset));
+    }
+}
+
+/// The last batches of idempotent producers that a log has forgotten, in the order of forgetting.
+///
+/// A retry that comes later than its producer's expiry or eviction would be stored again. This
+/// recognizes it, for a sixth of the memory of a producer. It is not a part of [`Producers`], so it
+/// is neither stored nor replicated, and does not keep compaction from removing batches.
+#[derive(Default)]
+pub(super) struct ForgottenBatches(VecDeque<(BatchProducer, Range<u64>)>);
+
+impl ForgottenBatches {
+    pub(super) fn add(&mut self, forgotten: Producers) {
+        for (id, producer) in forgotten.0 {
+            // A transactional producer cannot retry after its transaction has ended.
+            if producer.ended.is_some() {
+                continue;
+            }
+            for (base_sequence, offset, count) in producer.batches {
+                if self.0.len() >= FORGOTTEN_BATCHES_MAX {
+                    self.0.pop_front();
+                }
+                let sender = BatchProducer {
+                    id,
+                    epoch: producer.epoch,
+                    base_sequence,
+                };
+                self.0
+                    .push_back((sender, offset..offset + u64::from(count)));
+            }
+        }
+    }
+
+    /// The offsets at which the log has this batch already.
+    pub(super) fn find(&self, batch: BatchRef<'_>) -> Option<Range<u64>> {
+        let sender = batch.producer()?;
+        let count = u64::from(offset_count(batch));
+        let mut all = self.0.iter();
+        let found =
+            all.find(|(known, offsets)| *known == sender && offsets.end - offsets.start == count);
+        found.map(|(_, offsets)| offsets.clone())
     }
 }
 

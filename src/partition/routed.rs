@@ -211,7 +211,16 @@ impl Routed {
     ) -> Result<Receipt> {
         let waiting = Waiting::new(self.id.partition, FirstError::default());
         self.shared.check_writable()?;
-        self.send_sealed(batch, condition, waiting.clone())?;
+        // The state of the shard has nothing of a forgotten producer. A replica may have, and its
+        // batches are committed.
+        if batch.batch().producer().is_some()
+            && let Ok(Some(replica)) = self.replica()
+            && let Some(offsets) = replica.producer_state.find_forgotten(batch.batch())
+        {
+            waiting.done(Ok(offsets));
+        } else {
+            self.send_sealed(batch, condition, waiting.clone())?;
+        }
         Ok(Receipt::pending(waiting, 0))
     }
 

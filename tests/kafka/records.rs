@@ -4,7 +4,8 @@ use crate::client::*;
 use crate::{Fixture, wait_for};
 use annals::disk::SimDisk;
 use annals::kafka::KafkaServer;
-use annals::{Broker, Record, Timestamp, TimestampSource, TopicOptions};
+use annals::{Broker, Clock, Maintenance, Record, Result};
+use annals::{Timestamp, TimestampSource, TopicOptions};
 use kafka_wire::*;
 use kafka_wire_core::Uuid;
 use std::time::{Duration, Instant};
@@ -196,6 +197,29 @@ fn a_producer_that_the_partition_does_not_know_goes_on_with_its_oldest_batch() {
         (send(30).0 == 0 || send(33).0 == 0).then_some(())
     });
     assert_eq!([send(30), send(33)], [(0, 0), (0, 3)]);
+}
+
+#[test]
+fn a_late_retry_is_recognized_after_its_producer_has_expired_or_was_evicted() -> Result<()> {
+    let clock = Clock::manual(Timestamp::now());
+    let options = Broker::options().clock(clock.clone());
+    let broker = options.maintenance(Maintenance::Manual).open_in_memory()?;
+    let topic = broker.create_topic("orders", TopicOptions::new())?;
+    let server = KafkaServer::bind(&broker, "127.0.0.1:0")?;
+    let mut client = Client::connect(server.address());
+    let mut send = |id| client.produce("orders", 0, numbered_batch(id, 0, 0));
+    assert_eq!(send(0), (0, 0));
+    for _ in 0..26 {
+        clock.advance(Duration::from_secs(3600));
+        topic.partition(0)?.maintain()?;
+    }
+    assert_eq!(send(0), (0, 0));
+
+    for id in 1..=10_001 {
+        assert_eq!(send(id), (0, 3 * id));
+    }
+    assert_eq!(send(1), (0, 3));
+    Ok(())
 }
 
 #[test]

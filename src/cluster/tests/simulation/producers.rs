@@ -258,6 +258,10 @@ fn all_replicas_forget_the_same_producers() {
         sleep(1_000).await;
         for number in 1..=3 {
             assert_eq!(world.producer_ids(number), [[2], [2]]);
+            // Each replica still recognizes a late retry.
+            let retry = idempotent((1, 0, 0), &[("key", "value")]);
+            let stored = world.send_at(number, retry, Condition::None).await;
+            assert_eq!(stored.unwrap().offset(), 1);
         }
     });
 }
