@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// The most requests in flight to one leader. A partition recognizes its last five batches.
 const IN_FLIGHT_MAX: usize = 5;
@@ -42,6 +42,10 @@ const QUEUED_BYTES_MAX: usize = 64 << 20;
 const ENTRY_BYTES: usize = 256;
 /// How long a partition is trusted to remember a producer whose batch it has stored.
 const MEMORY_OF_LEADERS: Duration = Duration::from_secs(60);
+/// A batch that may be stored is not sent again after this time, because partitions forget a
+/// producer after a day. The client's timeout does not ensure that: it stands still while the
+/// machine is suspended.
+const RETRY_AGE_MAX: Duration = Duration::from_secs(12 * 3600);
 
 /// The queues of all partitions.
 pub(super) struct Appends {
@@ -117,6 +121,16 @@ struct Outgoing {
     is_numbered: bool,
     /// An attempt has ended without a refusal.
     may_be_stored: bool,
+    /// The time of day before the first attempt.
+    taken_at: SystemTime,
+}
+
+impl Outgoing {
+    /// Whether the partition may have stored this batch and forgotten it, at the time of day `now`.
+    fn is_too_old(&self, now: SystemTime) -> bool {
+        let age = now.duration_since(self.taken_at).unwrap_or_default();
+        self.may_be_stored && age >= RETRY_AGE_MAX
+    }
 }
 
 impl Queue {
@@ -393,7 +407,24 @@ impl Transfer {
         if self.batches.len() == self.in_flight {
             self.take_waiting(appends);
         }
-        let outgoing = self.batches.get_mut(self.in_flight)?;
+        if self
+            .batches
+            .get(self.in_flight)?
+            .is_too_old(SystemTime::now())
+        {
+            // The batches before it get their own outcomes first.
+            if self.in_flight == 0 {
+                let error = error!(
+                    Unavailable,
+                    "a batch has had no response for {RETRY_AGE_MAX:?}, so the partition may not \
+                     recognize a retry any more"
+                );
+                let error = error.at(&self.queue.address.partition);
+                appends.fail(self, &error, |_| true);
+            }
+            return None;
+        }
+        let outgoing = &mut self.batches[self.in_flight];
         if !outgoing.is_numbered {
             let producer = match self.numbering.next.map_or_else(|| appends.new_epoch(), Ok) {
                 Ok(producer) => producer,
@@ -452,6 +483,7 @@ impl Transfer {
                     batch,
                     recipients,
                     may_be_stored: false,
+                    taken_at: SystemTime::now(),
                 });
             }
             // There are only flushes.
@@ -737,4 +769,33 @@ fn first_offsets(response: &ProduceResponse) -> BTreeMap<(&str, i32), Result<u64
         }
     }
     offsets
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::producer_state::tests::idempotent;
+
+    #[test]
+    fn a_batch_that_may_be_stored_is_given_up_before_partitions_forget_it() {
+        let (taken_at, hour) = (SystemTime::now(), Duration::from_secs(3600));
+        let mut outgoing = Outgoing {
+            batch: idempotent((7, 0, 0), &[("key", "value")]),
+            recipients: Vec::new(),
+            is_numbered: true,
+            may_be_stored: true,
+            taken_at,
+        };
+        let times = [
+            taken_at - 26 * hour,
+            taken_at + 2 * hour,
+            taken_at + 23 * hour,
+        ];
+        assert_eq!(
+            times.map(|now| outgoing.is_too_old(now)),
+            [false, false, true]
+        );
+        outgoing.may_be_stored = false;
+        assert!(!outgoing.is_too_old(taken_at + 26 * hour));
+    }
 }

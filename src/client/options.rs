@@ -59,7 +59,8 @@ impl ClientOptions {
         ///
         /// The default is a minute, and the bounds are a second and a day. Afterwards the error is
         /// `Unavailable`, or `OutcomeUnknown` if a broker may have made the change. A poll waits
-        /// through any outage.
+        /// through any outage. A record that may be stored is given up at the latest after twelve
+        /// hours by the time of day, which also runs while the machine is suspended.
         ///
         /// A connection that is silent for a third of this time, or for 30 seconds, is replaced. So is
         /// one that takes all of this time for one request or response. Apart from that, an attempt
