@@ -185,7 +185,13 @@ impl Router {
     /// The leaders of all shards, as they were a moment ago.
     pub(crate) fn leaders(&self) -> Leaders {
         let describe = |number| {
-            let (leader, epoch) = self.leadership(number);
+            let (mut leader, epoch) = self.leadership(number);
+            // Other brokers may send clients here before the next tick has noticed an election.
+            let this_broker = Some(self.context.options.member.number);
+            let leads = |shard: Arc<Shard>| shard.has_majority() && shard.ensure_running().is_ok();
+            if leader != this_broker && self.shards.get(number).is_some_and(leads) {
+                leader = this_broker;
+            }
             let replicas = self.shards.wanted(number).into_iter().collect();
             (
                 number,

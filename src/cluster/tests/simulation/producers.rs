@@ -267,6 +267,27 @@ fn all_replicas_forget_the_same_producers() {
 }
 
 #[test]
+fn a_new_leader_sends_no_client_away() {
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        let leads = |number: &u32| world.node(*number).shards.get(2).unwrap().has_majority();
+        let old = (1..=3).find(leads).unwrap();
+        world.cut_off(old);
+        let find_new = || (1..=3).filter(|number| *number != old).find(leads);
+        for _ in 0..10_000 {
+            if find_new().is_none() {
+                sleep(1).await;
+            }
+        }
+        let new = find_new().unwrap();
+        assert_eq!(
+            world.node(new).router.leaders().shards[&2].leader,
+            Some(new)
+        );
+    });
+}
+
+#[test]
 fn a_broker_that_founds_a_cluster_keeps_its_producers() -> Result<()> {
     let broker = Broker::options().open_in_memory()?;
     let topic = broker.create_topic("orders", TopicOptions::new())?;
