@@ -15,7 +15,6 @@ import pathlib
 import random
 import shutil
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -25,7 +24,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer
 from confluent_kafka.admin import AdminClient
 
 from history import History, Operation, Record, anomalies
-from support import QUIET, create_topic, eventually, free_port, read_all
+from support import QUIET, Broker, create_topic, eventually, free_port, read_all
 
 PARTITIONS = 3
 # "plain" has the records of the idempotent producers, and "copies" their copies.
@@ -63,31 +62,6 @@ history = History()
 # Counts the successes of each client.
 progress = collections.Counter()
 stop_sending, stop_reading = threading.Event(), threading.Event()
-
-
-class Broker:
-    def __init__(self, index):
-        self.directory = work / f"broker{index + 1}"
-        self.command = [annals, "--dir", self.directory, "serve", "--kafka", addresses[index]]
-        if broker_count > 1:
-            self.command += ["--cluster", f"{index + 1}@{peers[index]}", "--peers", ",".join(peers)]
-        self.start()
-
-    def start(self):
-        with open(f"{self.directory}.log", "ab") as log:
-            self.process = subprocess.Popen(self.command, stdout=subprocess.PIPE, stderr=log)
-        # For `run`, which has to end the brokers if this process crashes.
-        self.directory.with_suffix(".pid").write_text(f"{self.process.pid}\n")
-
-    def await_serving(self):
-        if not any(line.startswith(b"kafka://") for line in self.process.stdout):
-            raise RuntimeError(f"{self.directory.name} has not started")
-
-    def kill(self):
-        if self.process.poll() is not None:
-            raise RuntimeError(f"{self.directory.name} has ended by itself")
-        self.process.kill()
-        self.process.communicate()
 
 
 def to_record(message):
@@ -312,7 +286,7 @@ senders |= {f"transactional-{number}": send_transactions for number in (1, 2)}
 readers = {"reader-1": read, "reader-2": read, "copier": copy}
 # A timeout of this script must not leave its brokers running.
 signal.signal(signal.SIGTERM, lambda *_: end(1))
-brokers = [Broker(index) for index in range(broker_count)]
+brokers = [Broker(annals, work, it + 1, addresses[it], peers) for it in range(broker_count)]
 try:
     for broker in brokers:
         broker.await_serving()

@@ -2,6 +2,7 @@
 import contextlib
 import logging
 import random
+import signal
 import socket
 import subprocess
 import time
@@ -57,6 +58,33 @@ def read_all(servers, topic):
             else:
                 raise KafkaException(record.error())
         return records
+
+
+class Broker:
+    """A process of `annals serve`. It belongs to a cluster if `peers` has several addresses."""
+
+    def __init__(self, annals, work, number, address, peers, options=()):
+        self.number, self.address, self.directory = number, address, work / f"broker{number}"
+        self.command = [annals, "--dir", self.directory, "serve", "--kafka", address, *options]
+        if len(peers) > 1:
+            self.command += ["--cluster", f"{number}@{peers[number - 1]}", "--peers", ",".join(peers)]
+        self.start()
+
+    def start(self):
+        with open(f"{self.directory}.log", "ab") as log:
+            self.process = subprocess.Popen(self.command, stdout=subprocess.PIPE, stderr=log)
+        # For `run`, which has to end the brokers if this process crashes.
+        self.directory.with_suffix(".pid").write_text(f"{self.process.pid}\n")
+
+    def await_serving(self):
+        if not any(line.startswith(b"kafka://") for line in self.process.stdout):
+            raise RuntimeError(f"{self.directory.name} has not started")
+
+    def kill(self, how=signal.SIGKILL):
+        if self.process.poll() is not None:
+            raise RuntimeError(f"{self.directory.name} has ended by itself")
+        self.process.send_signal(how)
+        self.process.communicate()
 
 
 @contextlib.contextmanager
