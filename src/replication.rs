@@ -155,6 +155,9 @@ pub(crate) enum Command {
         topic_id: u128,
         partition: u32,
         before: u64,
+        /// The same for the markers of transactions, if that is further.
+        #[serde(default, skip_serializing_if = "is_zero")]
+        markers_before: u64,
     },
     /// Creates a topic. `settings` is the content of its file.
     CreateTopic { name: Arc<str>, settings: String },
@@ -200,6 +203,11 @@ pub(crate) enum Command {
     StartShard { shard: u32 },
     /// Sets or removes the rack of a broker.
     SetRack { broker: u32, rack: Option<String> },
+}
+
+/// Lets serde leave out a field that earlier versions do not have.
+fn is_zero(offset: &u64) -> bool {
+    *offset == 0
 }
 
 /// Receives the outcome of a command.

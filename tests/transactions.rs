@@ -5,6 +5,8 @@
 mod connect;
 #[path = "transactions/hanging.rs"]
 mod hanging;
+#[path = "transactions/markers.rs"]
+mod markers;
 mod support;
 
 use annals::disk::{Fault, Operation, SimDisk};

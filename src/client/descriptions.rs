@@ -9,7 +9,6 @@ use crate::error::unless;
 use crate::group::{
     Assignor, GroupDescription, GroupPartition, GroupState, MemberDescription, OFFSETS_TOPIC,
 };
-use crate::partition::Partition;
 use crate::protocol::codes::UNKNOWN_TOPIC_OR_PARTITION;
 use crate::protocol::wire::{
     ConsumerGroupDescribeRequest, ConsumerProtocolAssignment, ConsumerProtocolSubscription,
@@ -134,13 +133,10 @@ pub(super) fn describe(topics: &Topics, name: &str) -> Result<GroupDescription> 
             committed,
             log_end_offset: None,
             member_id,
+            skipped_count: 0,
         });
     }
-    if Partition::ask_leaders(logs.iter().flatten()).is_ok() {
-        for (partition, log) in group.partitions.iter_mut().zip(logs) {
-            partition.log_end_offset = log.map(|it| it.known_offsets().end);
-        }
-    }
+    group.measure_lags(logs);
     Ok(group)
 }
 

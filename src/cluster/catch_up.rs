@@ -98,7 +98,7 @@ impl CatchUp {
         Ok(missing)
     }
 
-    /// Fails if this replica may have values whose tombstones it can no longer copy.
+    /// Fails if this replica may have records whose tombstones or markers it can no longer copy.
     ///
     /// A purge waits for all members of the shard. So this only happens to a replica that has kept
     /// its records while it was no member.
@@ -111,9 +111,10 @@ impl CatchUp {
             }
             self.context.metadata.with_partition(&broker, *key, |log| {
                 let end = log.log_end_offset();
-                if row.start < end && end < row.purges.end {
+                if row.start < end && end < row.purges.removable_end() {
                     return Err(diverged(format_args!(
-                        "{} ends at offset {end}, and the others have removed later tombstones",
+                        "{} ends at offset {end}, and the others have removed later tombstones or \
+                         markers",
                         log.id()
                     )));
                 }

@@ -1,9 +1,12 @@
-//! Decides when the replicas of a partition may remove its tombstones.
+//! Decides when the replicas of a partition may remove its tombstones and markers.
 //!
 //! A replica that is far behind copies records from the leader's log. If a tombstone were gone
 //! there, the replica would keep the deleted value for ever. So the leader asks all members how far
 //! they have compacted, and proposes a purge only up to the lowest of these offsets. Then no replica
 //! and no new reader can meet a value that one of these tombstones deletes.
+//!
+//! The marker of a transaction is needed in the same way: without it, the transaction would stay
+//! open in that replica.
 
 use crate::Result;
 use crate::cluster::context::Context;
@@ -11,26 +14,38 @@ use crate::cluster::message::Request;
 
 use crate::cluster::shard::Shard;
 use crate::cluster::transport::Lane;
-use crate::cluster::types::{PURGES_LEVEL, on_disk};
+use crate::cluster::types::{MARKER_PURGES_LEVEL, PURGES_LEVEL, on_disk};
+use crate::log::{PurgeEnds, Purges};
 use crate::replication::{Command, Detached};
 use std::sync::Arc;
 
-/// A partition whose tombstones are old enough.
+/// A partition whose tombstones or markers are old enough.
 struct Candidate {
     key: (u128, u32),
-    /// The tombstones before this offset may be removed already.
-    allowed: u64,
-    /// The offset up to which the purge can go, as far as is known.
-    before: u64,
+    /// What may be removed already.
+    allowed: Purges,
+    /// The offsets up to which the purge can go, as far as is known.
+    ends: PurgeEnds,
+}
+
+impl Candidate {
+    fn goes_further(&self) -> bool {
+        self.ends.tombstones > self.allowed.end || self.ends.markers > self.allowed.removable_end()
+    }
 }
 
 /// Proposes the purges that are due in a shard which this broker leads.
 pub(crate) async fn purge_tombstones(context: &Arc<Context>, shard: &Shard) -> Result<()> {
-    if context.metadata.placement().level < PURGES_LEVEL {
+    let level = context.metadata.placement().level;
+    if level < PURGES_LEVEL {
         return Ok(());
     }
     let (own, number) = (context.clone(), shard.number);
     let mut candidates = on_disk(move || find_candidates(&own, number)).await?;
+    if level < MARKER_PURGES_LEVEL {
+        candidates.iter_mut().for_each(|it| it.ends.markers = 0);
+    }
+    candidates.retain(Candidate::goes_further);
     if candidates.is_empty() {
         return Ok(());
     }
@@ -51,26 +66,22 @@ pub(crate) async fn purge_tombstones(context: &Arc<Context>, shard: &Shard) -> R
         let Some(offsets) = response.await else {
             return Ok(());
         };
-        for (candidate, compacted_to) in candidates.iter_mut().zip(offsets) {
-            candidate.before = candidate.before.min(compacted_to);
+        for (Candidate { ends, .. }, compacted_to) in candidates.iter_mut().zip(offsets) {
+            ends.tombstones = ends.tombstones.min(compacted_to);
+            ends.markers = ends.markers.min(compacted_to);
         }
     }
-    for Candidate {
-        key,
-        allowed,
-        before,
-    } in candidates
-    {
-        if before > allowed {
-            let command = Command::PurgeTombstones {
-                topic_id: key.0,
-                partition: key.1,
-                before,
-            };
-            context
-                .proposals(number)
-                .submit(command, Arc::new(Detached))?;
-        }
+    candidates.retain(Candidate::goes_further);
+    for Candidate { key, ends, .. } in candidates {
+        let command = Command::PurgeTombstones {
+            topic_id: key.0,
+            partition: key.1,
+            before: ends.tombstones,
+            markers_before: ends.markers,
+        };
+        context
+            .proposals(number)
+            .submit(command, Arc::new(Detached))?;
     }
     Ok(())
 }
@@ -83,17 +94,11 @@ fn find_candidates(context: &Context, shard: u32) -> Result<Vec<Candidate>> {
             continue;
         }
         let found = metadata.with_partition(&broker, key, |log| {
-            Ok((log.0.allowed_purges().end, log.0.wanted_purge()?))
+            Ok((log.0.allowed_purges(), log.0.wanted_purge()?))
         });
         // A damaged partition must not hold up the others. Its own health shows the error.
-        if let Ok(Some((allowed, Some(before)))) = found
-            && before > allowed
-        {
-            candidates.push(Candidate {
-                key,
-                allowed,
-                before,
-            });
+        if let Ok(Some((allowed, Some(ends)))) = found {
+            candidates.push(Candidate { key, allowed, ends });
         }
     }
     Ok(candidates)

@@ -37,6 +37,8 @@ pub(crate) const GROWTH_LEVEL: u32 = 3;
 pub(crate) const TRANSACTION_RULES_LEVEL: u32 = 4;
 /// From this level on, an append can demand that a new producer begins with the sequence 0.
 pub(crate) const FIRST_SEQUENCE_LEVEL: u32 = 4;
+/// From this level on, the command `PurgeTombstones` has the field `markers_before`.
+pub(crate) const MARKER_PURGES_LEVEL: u32 = 4;
 
 /// The level from which all brokers know a command.
 pub(crate) fn level_of(command: &Command) -> u32 {
@@ -44,11 +46,14 @@ pub(crate) fn level_of(command: &Command) -> u32 {
         Command::AddShards { .. } | Command::StartShard { .. } | Command::SetRack { .. } => {
             GROWTH_LEVEL
         }
-        Command::PurgeTombstones { .. } => PURGES_LEVEL,
         Command::Append {
             must_continue: true,
             ..
         } => FIRST_SEQUENCE_LEVEL,
+        Command::PurgeTombstones {
+            markers_before: 0, ..
+        } => PURGES_LEVEL,
+        Command::PurgeTombstones { .. } => MARKER_PURGES_LEVEL,
         Command::Append { .. }
         | Command::DeleteRecords { .. }
         | Command::ForgetProducers { .. }

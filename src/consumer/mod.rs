@@ -675,10 +675,11 @@ impl Consumer {
         Ok(())
     }
 
-    /// The number of offsets between each position and the end of its partition.
+    /// The number of offsets from the next record of each partition to its end.
     ///
-    /// Where records were removed, fewer are left than this. A partition that could not be opened
-    /// is left out. In a cluster, so are those without a replica if a leader does not respond.
+    /// It is 0 if only markers of transactions and aborted records are left. Otherwise it counts
+    /// later markers and removed records too. A partition that could not be opened is left out.
+    /// In a cluster, so are those without a replica if a leader does not respond.
     /// A member of a group has no partitions before its first poll. For the lag of the whole group,
     /// see [`Broker::describe_group`](crate::Broker::describe_group).
     ///
@@ -689,15 +690,18 @@ impl Consumer {
         // Without a response, only a replica knows an end.
         let logs = self.partitions.iter().flat_map(|assigned| &assigned.log);
         let is_known = Partition::ask_leaders(logs).is_ok();
-        let lag = |assigned: &Assigned| {
-            let log = assigned.log.as_ref()?;
-            let end = (is_known || log.has_files()).then(|| log.known_offsets().end)?;
-            Some((
-                assigned.partition.clone(),
-                end.saturating_sub(self.position_in(assigned)),
-            ))
+        let mut positions = Vec::new();
+        for assigned in &self.partitions {
+            let log = assigned.log.as_ref();
+            let log = log.filter(|log| is_known || log.has_files());
+            positions.extend(log.map(|log| (&assigned.partition, log, self.position_in(assigned))));
+        }
+        let unread = positions.iter_mut().map(|(_, log, offset)| (*log, offset));
+        Partition::skip_markers(unread, self.options.isolation);
+        let lag = |(id, log, offset): (&TopicPartition, &Partition, u64)| {
+            (id.clone(), log.known_offsets().end.saturating_sub(offset))
         };
-        self.partitions.iter().filter_map(lag).collect()
+        positions.into_iter().map(lag).collect()
     }
 
     /// The offset that the group has committed for a partition, by any member.

@@ -1,7 +1,8 @@
 //! Descriptions of groups, for programs and for assignors.
 
 use crate::coordinator::{CommittedOffset, MemberId, Members};
-use crate::record::TopicPartition;
+use crate::partition::Partition;
+use crate::record::{Isolation, TopicPartition};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -97,23 +98,46 @@ pub struct GroupPartition {
     pub log_end_offset: Option<u64>,
     /// The id of the member that has the partition.
     pub member_id: Option<String>,
+    /// The count of offsets from the committed one on that have only markers and aborted records.
+    pub(crate) skipped_count: u64,
+}
+
+impl GroupDescription {
+    /// Fills in where the partitions end. `logs` has an entry for each of them.
+    pub(crate) fn measure_lags(&mut self, mut logs: Vec<Option<Partition>>) {
+        // In a cluster, ask for all ends at once. Without a response, only a replica knows one.
+        let is_known = Partition::ask_leaders(logs.iter().flatten()).is_ok();
+        for log in &mut logs {
+            log.take_if(|log| !is_known && !log.has_files());
+        }
+        let committed = |it: &GroupPartition| Some(it.committed.as_ref()?.offset);
+        let mut unread = Vec::from_iter(self.partitions.iter().map(committed));
+        let positions = logs.iter().zip(&mut unread);
+        let positions = positions.filter_map(|(log, offset)| log.as_ref().zip(offset.as_mut()));
+        Partition::skip_markers(positions, Isolation::ReadCommitted);
+        for ((partition, log), unread) in self.partitions.iter_mut().zip(logs).zip(unread) {
+            partition.log_end_offset = log.map(|log| log.known_offsets().end);
+            let offsets = committed(partition).zip(unread);
+            partition.skipped_count = offsets.map_or(0, |(from, to)| to.saturating_sub(from));
+        }
+    }
 }
 
 impl GroupPartition {
-    /// The number of offsets between the committed offset and the partition's end.
+    /// The number of offsets from the group's next record to the partition's end.
     ///
-    /// `None` if the group has committed nothing, or if the end is not known. If records were
-    /// removed, fewer are left than this.
+    /// It is 0 if only markers of transactions and aborted records follow the committed offset.
+    /// Otherwise fewer records than this may be left, because later markers and removed records
+    /// have offsets too. `None` if the group has committed nothing, or if the end is not known.
     ///
     #[doc = example!(orders)]
     /// broker.reset_group_offsets("billing", [(("orders", 0), 1)])?;
     /// assert_eq!(broker.describe_group("billing")?.partitions[0].lag(), Some(2));
     #[doc = example!(end)]
     pub fn lag(&self) -> Option<u64> {
-        Some(
-            self.log_end_offset?
-                .saturating_sub(self.committed.as_ref()?.offset),
-        )
+        let committed = self.committed.as_ref()?.offset;
+        let count = self.log_end_offset?.saturating_sub(committed);
+        Some(count.saturating_sub(self.skipped_count))
     }
 }
 

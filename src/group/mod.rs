@@ -524,15 +524,11 @@ impl Groups {
                 committed,
                 log_end_offset: None,
                 member_id,
+                skipped_count: 0,
             });
             logs.push(log);
         }
-        // In a cluster, ask for all ends at once. Without a response, only a replica knows one.
-        let is_known = Partition::ask_leaders(logs.iter().flatten()).is_ok();
-        for (partition, log) in group.partitions.iter_mut().zip(logs) {
-            let log = log.filter(|log| is_known || log.has_files());
-            partition.log_end_offset = log.map(|log| log.known_offsets().end);
-        }
+        group.measure_lags(logs);
         Ok(group)
     }
 }

@@ -6,6 +6,7 @@ use crate::record::Isolation;
 use crate::wait::Watermark;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::task::Waker;
 
@@ -145,13 +146,12 @@ impl Bounds {
         self.end.set(end);
     }
 
-    /// Moves the start forward, and returns the old start.
-    pub(super) fn advance_start(&self, start: u64) -> u64 {
+    /// Moves the start forward.
+    pub(super) fn advance_start(&self, start: u64) {
         // Otherwise a power cut could leave a log that ends before its start, which looks damaged.
         debug_assert!(start <= self.durable(), "offset {start} is not durable");
         let old_start = self.start.swap(start, Ordering::AcqRel);
         debug_assert!(old_start <= start, "{old_start} is after {start}");
-        old_start
     }
 
     /// Publishes an append. The caller holds the writer lock, which makes a memory fence
@@ -248,11 +248,20 @@ pub(crate) struct Purges {
     pub(crate) count: u32,
     /// The tombstones before this offset may be removed.
     pub(crate) end: u64,
+    /// The markers before this offset may be removed too. That affects no reader, so it does not
+    /// raise `count`.
+    #[serde(default)]
+    pub(crate) markers_end: u64,
 }
 
 impl Purges {
     pub(crate) fn is_none(&self) -> bool {
-        self.count == 0
+        *self == Self::default()
+    }
+
+    /// No tombstone and no marker at or after this offset may be removed.
+    pub(crate) fn removable_end(self) -> u64 {
+        self.end.max(self.markers_end)
     }
 
     /// Whether a reader that is at `offset`, and began after `seen` purges, may miss a tombstone.
@@ -267,20 +276,29 @@ pub(crate) struct KnownPurges {
     count: AtomicU32,
     /// Raised before `count`.
     end: AtomicU64,
+    markers_end: AtomicU64,
 }
 
 impl KnownPurges {
     pub(crate) fn get(&self) -> Purges {
         let count = self.count.load(Ordering::Acquire);
         let end = self.end.load(Ordering::Acquire);
-        Purges { count, end }
+        Purges {
+            count,
+            end,
+            markers_end: self.markers_end.load(Ordering::Acquire),
+        }
     }
 
     /// Returns whether `purges` are news.
     pub(crate) fn raise(&self, purges: Purges) -> bool {
-        if purges.count <= self.count.load(Ordering::Acquire) {
+        if purges.count <= self.count.load(Ordering::Acquire)
+            && purges.markers_end <= self.markers_end.load(Ordering::Acquire)
+        {
             return false;
         }
+        self.markers_end
+            .fetch_max(purges.markers_end, Ordering::AcqRel);
         self.end.fetch_max(purges.end, Ordering::AcqRel);
         self.count.fetch_max(purges.count, Ordering::AcqRel);
         true
@@ -292,7 +310,7 @@ impl KnownPurges {
 /// Most of it is a copy of the file `state`, so that readers need not wait for a sync.
 #[derive(Default)]
 pub(super) struct History {
-    /// The number of purges. A purge is a compaction that removes tombstones.
+    /// The number of purges. A purge is a compaction that removes tombstones or markers.
     purges: AtomicU32,
     /// No tombstone at or after this offset was removed. It is raised before `purges`.
     purged_to: AtomicU64,
@@ -300,7 +318,9 @@ pub(super) struct History {
     replaced_to: AtomicU64,
     /// A copy of [`State::last_truncation`].
     last_truncation: Mutex<(u64, Option<u64>)>,
-    /// With an external cleanup, the log removes only these tombstones.
+    /// A copy of [`State::skippable`].
+    skippable: Mutex<(u64, u64)>,
+    /// With an external cleanup, the log removes only these tombstones and markers.
     pub(super) allowed: KnownPurges,
 }
 
@@ -321,24 +341,18 @@ impl History {
         *self.last_truncation.lock()
     }
 
-    /// Takes over a state that was read from the file.
-    pub(super) fn load(&self, state: &State) {
-        if state.purges != self.purges() {
-            // Another process has purged, and has not said how far. This is an upper bound.
-            self.announce_purge(state.compacted_to);
-        }
-        self.publish(state);
+    /// The deleted offsets that a reader of committed records does not miss.
+    pub(super) fn skippable(&self) -> Range<u64> {
+        let (start, end) = *self.skippable.lock();
+        start..end
     }
 
-    /// Takes over a state that this process has committed.
+    /// Takes over a state that was committed, or read from the file.
     pub(super) fn publish(&self, state: &State) {
+        self.purged_to.fetch_max(state.purged_to, Ordering::AcqRel);
         self.purges.store(state.purges, Ordering::Release);
         *self.last_truncation.lock() = state.last_truncation();
-    }
-
-    /// Announces that tombstones before `end` are about to be removed.
-    pub(super) fn announce_purge(&self, end: u64) {
-        self.purged_to.fetch_max(end, Ordering::AcqRel);
+        *self.skippable.lock() = state.skippable;
     }
 
     /// Announces that records before `end` are about to replace earlier ones.

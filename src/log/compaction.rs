@@ -7,15 +7,15 @@
 //! so every offset still belongs to a batch.
 //!
 //! A tombstone stays until all older records of its key are gone from the disk, and then some more
-//! time, so that readers see it. A pass that removes tombstones is a *purge*. Purges are counted,
-//! and each file stores the number of the last purge that has changed it. So a `Reader` notices
-//! when it reaches a file that lacks tombstones which it would need.
+//! time, so that readers see it. A pass that removes tombstones or markers is a *purge*. Purges are
+//! counted, and each file stores the number of the last purge that may have taken tombstones from
+//! it. So a `Reader` notices when it reaches a file that lacks tombstones which it would need.
 //!
 //! A pass ends before the first open transaction. It removes the records of aborted transactions,
 //! and they replace nothing. A batch that has lost all records keeps its header as long as a replay
-//! needs it to find the state of producers and transactions. The marker of a commit is treated like
-//! a tombstone once no batch of its transaction is left. The marker of an abort stays, because a
-//! Kafka client that has fetched the aborted records would otherwise skip later ones too.
+//! needs it to find the state of its producer. When no batch of a transaction is left, its marker
+//! waits for a purge. No reader needs the marker then. But a backup or another log may have copied the
+//! records and not the marker yet, and both watch for purges.
 //!
 //! Each pass also erases the records before the start of the log from the first segment. If the log
 //! is not compacted by key, that is all that a pass does.
@@ -30,15 +30,14 @@ use crate::disk::Window;
 use crate::error::unless;
 use crate::health::Activity;
 use crate::log::lag::{self, Lag};
-use crate::log::{Cleanup, Log};
+use crate::log::state::State;
+use crate::log::{Cleanup, Log, producer_state};
 use crate::receipt::Durability;
-use crate::record::{
-    BatchRef, FRAME_LEN, Outcome, RecordRef, Records, TopicPartition, empty_batch,
-};
+use crate::record::{BatchRef, FRAME_LEN, RecordRef, Records, TopicPartition, empty_batch};
 use crate::schedule::Maintenance;
 use crate::segment::{COMPACTED, Frames, HEADER_LEN, Header, Name, Segment};
 use crate::{Error, ErrorKind, Result};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -61,9 +60,48 @@ const DAMAGE_DELAY: Duration = Duration::from_secs(3600);
 pub(super) struct CompactionTimer {
     /// By the monotonic clock.
     retry_at: Duration,
-    /// A pass of this process has removed the tombstones before this offset. With an external
-    /// cleanup, the next purge waits until it may go further.
-    purged_to: u64,
+    /// How far the last purge of this process went. With an external cleanup that allows only a
+    /// part of what waits, the next purge waits until it may go further.
+    purged: PurgeEnds,
+}
+
+/// The offsets before which a purge removes tombstones and markers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct PurgeEnds {
+    /// Readers before this offset lose their positions, so it is as low as possible.
+    pub(crate) tombstones: u64,
+    /// This is at least `tombstones`. 0: there is no purge.
+    pub(crate) markers: u64,
+}
+
+impl PurgeEnds {
+    /// What waits for a purge in a log with this state.
+    pub(super) fn waiting_in(state: &State) -> Self {
+        Self {
+            tombstones: state.tombstones_end.min(state.purge_to),
+            markers: state.purge_to,
+        }
+    }
+
+    /// What `log` may purge once it is old enough. `last` is its last purge.
+    fn allowed(log: &Log, state: &State, last: Self) -> Self {
+        let waiting = Self::waiting_in(state);
+        if log.shared.cleanup == Cleanup::Own {
+            return waiting;
+        }
+        // Another log that is far behind may still need the later tombstones and markers.
+        let purges = log.allowed_purges();
+        let allowed = Self {
+            tombstones: waiting.tombstones.min(purges.end),
+            markers: waiting.markers.min(purges.removable_end()),
+        };
+        let goes_further = allowed.tombstones > last.tombstones || allowed.markers > last.markers;
+        if goes_further || allowed == waiting {
+            allowed
+        } else {
+            Self::default()
+        }
+    }
 }
 
 impl CompactionTimer {
@@ -250,9 +288,9 @@ pub(super) struct Pass {
     /// The last offset of each key that was noted.
     last: HashMap<Box<[u8]>, u64>,
     keys_bytes: usize,
-    /// The producers that have a batch before `done_to` whose marker comes later. `None`: a segment
-    /// was left out, so this is not known.
-    unended: Option<HashSet<i64>>,
+    /// The transactions that have a batch before `done_to`, and their marker later, by their
+    /// producers. `None`: a segment was left out, so this is not known.
+    unended: Option<HashMap<i64, Remains>>,
     /// The keys before this offset were noted, by this pass or by an earlier one.
     noted_to: u64,
     /// The keys before this offset will be noted.
@@ -265,17 +303,30 @@ pub(super) struct Pass {
     deleted_to: u64,
     /// When the pass began, by the log's clock.
     begun_at: u32,
-    /// The tombstones before this offset are removed.
-    purge_to: u64,
+    /// The tombstones and markers that are removed.
+    purge: PurgeEnds,
     /// All segments before this offset are done.
     done_to: u64,
     rewrite: Option<Rewrite>,
-    /// A tombstone or a marker waits for a purge.
-    has_tombstones: bool,
+    /// The offset after the last tombstone that waits for a purge. 0: there is none.
+    tombstones_end: u64,
+    /// A marker waits for a purge.
+    has_unused_markers: bool,
     /// The disk was full. From then on segments are not merged, because smaller files may fit.
     lacks_space: bool,
     /// A segment did not fit even alone, so the log is not compacted when the pass ends.
     has_left_out: bool,
+}
+
+/// What the files have of a transaction, besides its marker.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Remains {
+    Nothing,
+    /// Records that the present pass removes. A copy of the log that began during this pass may
+    /// have them, so the marker has to wait for the next purge.
+    RemovedRecords,
+    /// Batches that stay.
+    Batches,
 }
 
 /// The state of a [`Pass`] after a step.
@@ -317,7 +368,7 @@ impl Pass {
             truncations,
             deleted_to,
             begun_at,
-            unended: Some(HashSet::new()),
+            unended: Some(HashMap::new()),
             ..Self::default()
         };
         let settings = log.settings.get();
@@ -331,7 +382,7 @@ impl Pass {
             return Ok(required.map(|_| pass).ok_or(None));
         };
         let upkeep = log.lock_upkeep_for_write()?;
-        let (state, purged_to) = (upkeep.state.get(), upkeep.compaction.purged_to);
+        let (state, last_purge) = (upkeep.state.get(), upkeep.compaction.purged);
         drop(upkeep);
         let (mut clean_bytes, mut dirty_bytes, mut end) = (0, 0, 0);
         let stable_end = stable_end(log);
@@ -354,15 +405,8 @@ impl Pass {
                 None => dirty_bytes += facts.bytes,
             }
         }
-        let purge_to = match log.shared.cleanup {
-            Cleanup::Own => state.purge_to,
-            // Another log that is far behind may still need the later tombstones.
-            Cleanup::External => match state.purge_to.min(log.allowed_purges().end) {
-                allowed if allowed > purged_to => allowed,
-                _ => 0,
-            },
-        };
-        let may_purge = purge_to > 0;
+        let purge = PurgeEnds::allowed(log, &state, last_purge);
+        let may_purge = purge.markers > 0;
         let since = state.tombstone_age(log.time());
         let is_purge = may_purge && since > tombstone_age;
         // Near the disk limit, enough of the log may never become dirty.
@@ -383,9 +427,10 @@ impl Pass {
         log.producer_state.ensure_no_doubt(deleted_to..end)?;
         if is_purge {
             // Before the first tombstone is gone, so that each reader that began earlier notices.
-            log.history.announce_purge(purge_to);
-            log.lock_upkeep_for_write()?
-                .commit_state(|state| state.purges += 1)?;
+            log.lock_upkeep_for_write()?.commit_state(|state| {
+                state.purges += 1;
+                state.purged_to = state.purged_to.max(purge.tombstones);
+            })?;
         }
         log.history.announce_compaction(end);
         Ok(Ok(Self {
@@ -393,7 +438,7 @@ impl Pass {
             lag_min: settings.compaction_lag_min,
             noted_to: state.compacted_to.max(log.bounds.start()).min(end),
             end,
-            purge_to: if is_purge { purge_to } else { 0 },
+            purge: if is_purge { purge } else { pass.purge },
             ..pass
         }))
     }
@@ -547,12 +592,14 @@ impl Pass {
             let is_aborted = self.is_aborted(log, batch);
             let is_kept = |record: &RecordRef<'_>| !is_aborted && !self.removes(record);
             let kept_count = records.iter().filter(is_kept).count();
-            let has_tombstones = records
-                .iter()
-                .any(|record| record.is_tombstone() && is_kept(&record));
-            let is_unused = kept_count == 0 && !rewrite.needs_header(log, batch);
-            let waits_for_purge =
-                is_unused && batch.is_control() && batch.base_offset() >= self.purge_to;
+            let kept = records.iter().filter(is_kept);
+            let last_tombstone = kept.filter(|record| record.is_tombstone()).last();
+            let tombstones_end = last_tombstone.map_or(0, |record| record.offset() + 1);
+            let remains = rewrite.remains_before(batch);
+            let is_unused =
+                kept_count == 0 && remains < Remains::Batches && !log.producer_state.needs(batch);
+            let can_purge = remains == Remains::Nothing && batch.base_offset() < self.purge.markers;
+            let waits_for_purge = is_unused && batch.is_control() && !can_purge;
             let is_dropped = is_unused && !waits_for_purge;
             let Some(new) = rewrite.new.clone() else {
                 let is_merge = rewrite.old.next_offset() < rewrite.offsets.end;
@@ -567,8 +614,8 @@ impl Pass {
                     };
                     return Ok(false);
                 }
-                self.has_tombstones |= has_tombstones || waits_for_purge;
-                rewrite.note_kept();
+                self.note_waiting(tombstones_end, waits_for_purge);
+                rewrite.note(Remains::Batches);
                 continue;
             };
             if is_dropped {
@@ -577,6 +624,10 @@ impl Pass {
                 }
                 rewrite.empty.end = batch.next_offset();
                 rewrite.empty_time = frame.time;
+                rewrite.note(match records.len() {
+                    0 => Remains::Nothing,
+                    _ => Remains::RemovedRecords,
+                });
                 continue;
             }
             let mut framed = if kept_count < records.len() {
@@ -592,8 +643,8 @@ impl Pass {
                     rewrite.old.name()
                 );
             }
-            self.has_tombstones |= has_tombstones || waits_for_purge;
-            rewrite.note_kept();
+            self.note_waiting(tombstones_end, waits_for_purge);
+            rewrite.note(Remains::Batches);
             rewrite.write_empty()?;
             new.append(&mut rewrite.window, &mut framed, frame.time)?;
         }
@@ -611,6 +662,12 @@ impl Pass {
         Ok(false)
     }
 
+    /// Notes what a batch that stays leaves for a later purge.
+    fn note_waiting(&mut self, tombstones_end: u64, is_unused_marker: bool) {
+        self.tombstones_end = self.tombstones_end.max(tombstones_end);
+        self.has_unused_markers |= is_unused_marker;
+    }
+
     /// Whether this pass removes a record.
     fn removes(&self, record: &RecordRef<'_>) -> bool {
         if record.offset() < self.deleted_to {
@@ -623,7 +680,7 @@ impl Pass {
             .last
             .get(key)
             .is_some_and(|last| *last > record.offset());
-        is_replaced || record.is_tombstone() && record.offset() < self.purge_to
+        is_replaced || record.is_tombstone() && record.offset() < self.purge.tombstones
     }
 
     /// Whether this pass removes all records of a batch, because their transaction was aborted.
@@ -635,6 +692,15 @@ impl Pass {
     fn create_file(&self, log: &Log, rewrite: &Rewrite) -> Result<Arc<Segment>> {
         let Rewrite { old, offsets, .. } = rewrite;
         let last = log.segment_of(offsets.end - 1)?;
+        let mut purge = old.purge;
+        for segment in log.segments.complete_from(offsets.start + 1) {
+            if segment.start < offsets.end {
+                purge = purge.max(log.segment_of(segment.start)?.purge);
+            }
+        }
+        if offsets.start < self.purge.tombstones {
+            purge = log.history.purges();
+        }
         // This fails if the topic was deleted. Its directory may belong to a new topic then.
         let _upkeep = log.lock_upkeep_for_write()?;
         let is_merged = last.sequence > old.sequence;
@@ -648,11 +714,7 @@ impl Pass {
             base_offset: old.base_offset,
             salt: log.shared.random.lock().u64(..),
             previous_end: old.previous_end,
-            purge: if is_merged || offsets.start < self.purge_to {
-                log.history.purges()
-            } else {
-                old.purge
-            },
+            purge,
         };
         log.shared
             .with_files(|| Segment::write_header(log.directory.create(COMPACTED)?, name, header))
@@ -713,7 +775,7 @@ impl Pass {
         upkeep.remove_files(&replaced, Some(new.name()))
     }
 
-    /// Stores how far the log is compacted, and when its tombstones can be removed.
+    /// Stores how far the log is compacted, and when its tombstones and markers can be removed.
     fn finish(&self, log: &Log) -> Result<Progress> {
         if self.has_left_out {
             bail!(
@@ -734,15 +796,26 @@ impl Pass {
         if !self.is_by_key {
             return Ok(Progress::Finished);
         }
-        upkeep.compaction.purged_to = upkeep.compaction.purged_to.max(self.purge_to);
+        let is_purge = self.purge.markers > 0;
+        if is_purge {
+            upkeep.compaction.purged = self.purge;
+        }
+        let tombstones_end = self.tombstones_end.min(self.end);
+        let needs_purge = tombstones_end > 0 || self.has_unused_markers;
         upkeep.commit_state(|state| {
             state.compacted_to = state.compacted_to.max(self.end);
-            // Tombstones that already wait for a purge keep their time.
-            if self.purge_to > 0 || state.purge_to == 0 || !self.has_tombstones {
-                state.purge_to = if self.has_tombstones { self.end } else { 0 };
+            // The purge of markers may not be allowed for long, and tombstones must not wait for it.
+            let has_first_tombstones = state.tombstones_end == 0 && tombstones_end > 0;
+            if is_purge || state.purge_to == 0 || !needs_purge || has_first_tombstones {
+                state.purge_to = if needs_purge { self.end } else { 0 };
+                state.tombstones_end = tombstones_end;
                 state.purge_since = now;
+            } else {
+                // What already waits for a purge keeps its time.
+                state.tombstones_end = state.tombstones_end.min(tombstones_end);
             }
         })?;
+        producer_state::note_compaction(&mut upkeep, self.end)?;
         Ok(Progress::Finished)
     }
 }
@@ -766,7 +839,7 @@ struct Rewrite {
     /// When the last of these batches was appended.
     empty_time: u32,
     /// Like [`Pass::unended`], for the batches before `next_offset`.
-    unended: Option<HashSet<i64>>,
+    unended: Option<HashMap<i64, Remains>>,
 }
 
 impl Rewrite {
@@ -784,30 +857,31 @@ impl Rewrite {
         }
     }
 
-    /// Whether a batch has to stay even if it has no records.
-    fn needs_header(&self, log: &Log, batch: BatchRef<'_>) -> bool {
-        let ends_nothing = |producer_id| {
-            self.unended
-                .as_ref()
-                .is_some_and(|unended| !unended.contains(&producer_id))
-        };
-        let is_needed_marker = match batch.marker() {
-            Some(marker) => marker.outcome == Outcome::Aborted || !ends_nothing(marker.producer_id),
-            None => batch.is_control(),
-        };
-        is_needed_marker || log.producer_state.needs(batch)
+    /// What is left of the transaction that `batch` ends, if it is a control batch.
+    fn remains_before(&self, batch: BatchRef<'_>) -> Remains {
+        match (batch.marker(), &self.unended) {
+            (Some(marker), Some(unended)) => {
+                let remains = unended.get(&marker.producer_id);
+                remains.copied().unwrap_or(Remains::Nothing)
+            }
+            // It is unknown what the batch ends, so it has to stay.
+            _ if batch.is_control() => Remains::Batches,
+            _ => Remains::Nothing,
+        }
     }
 
-    /// Notes that the current batch stays.
-    fn note_kept(&mut self) {
+    /// Notes what remains of the current batch.
+    fn note(&mut self, remains: Remains) {
         let batch = self.frames.batch();
         let Some(unended) = &mut self.unended else {
             return;
         };
         if let Some(marker) = batch.marker() {
             unended.remove(&marker.producer_id);
+        } else if let Some(producer_id) = batch.transactional_producer() {
+            let known = unended.entry(producer_id).or_insert(remains);
+            *known = remains.max(*known);
         }
-        unended.extend(batch.transactional_producer());
     }
 
     /// Covers the offsets `empty` with as few empty batches as possible.

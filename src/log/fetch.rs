@@ -4,7 +4,9 @@
 use crate::Result;
 use crate::log::{Log, Purges, lookup};
 use crate::receipt::Durability;
-use crate::record::{AbortedTransaction, BatchRef, Isolation, Timestamp};
+use crate::record::{
+    AbortedTransaction, BATCH_HEADER_LEN, BatchRef, FRAME_LEN, Isolation, Timestamp, empty_batch,
+};
 use crate::segment::Frames;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -73,9 +75,29 @@ impl Fetched {
         }
         Ok(())
     }
-}
 
-impl Fetched {
+    /// The batches, one by one. Their checksums are not verified.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = BatchRef<'_>> {
+        let mut rest = &self.batches[..];
+        std::iter::from_fn(move || {
+            let len = BatchRef::len(rest.get(..BATCH_HEADER_LEN)?);
+            BatchRef::unverified(rest.split_off(..len)?)
+        })
+    }
+
+    /// Moves `offset` past the first batches, as long as a reader gets no record from them. Returns
+    /// whether there were batches, and all of them were passed.
+    pub(crate) fn skip_markers(&self, offset: &mut u64) -> bool {
+        for batch in self.iter() {
+            let is_aborted = self.aborted.iter().any(|aborted| aborted.has(batch));
+            if batch.count() > 0 && !batch.is_control() && !is_aborted {
+                return false;
+            }
+            *offset = batch.next_offset();
+        }
+        !self.batches.is_empty()
+    }
+
     /// The end of the records that a reader may get.
     pub(crate) fn readable_end(&self, isolation: Isolation) -> u64 {
         match isolation {
@@ -125,6 +147,7 @@ impl Log {
             let (log_start, mut batches) = (self.bounds.start(), Vec::new());
             let mut aborted = BTreeMap::new();
             let mut has_transactions = false;
+            let index_version = self.producer_state.index_version();
             if from >= log_start {
                 self.read_batches(from, limits, |_, batch| {
                     batches.extend_from_slice(batch.bytes);
@@ -134,8 +157,10 @@ impl Log {
                         aborted.extend(found.map(|found| (found.offsets.start, found)));
                     }
                 })?;
+            } else if let Some(next_offset) = self.skip_deleted_markers(from, limits.isolation) {
+                batches.extend_from_slice(&empty_batch(from..next_offset)[FRAME_LEN..]);
             }
-            if has_transactions && self.has_misjudged_transactions(from) {
+            if has_transactions && self.has_misjudged_transactions(from, index_version) {
                 return self.fetch(from, limits);
             }
             let stable_end = self.bounds.stable_end(limits.level);

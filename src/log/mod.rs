@@ -71,6 +71,7 @@ mod write;
 
 pub(crate) use crate::record::Revision;
 pub(crate) use bounds::{KnownPurges, Purges};
+pub(crate) use compaction::PurgeEnds;
 pub(crate) use fetch::{FetchLimits, Fetched, OffsetQuery, Offsets};
 pub(crate) use producers::ProducerDescription;
 pub(crate) use reader::LogReader;
@@ -743,6 +744,7 @@ impl Log {
         Purges {
             count: self.history.purges(),
             end: self.history.purged_to(),
+            markers_end: 0,
         }
     }
 
@@ -752,14 +754,14 @@ impl Log {
         Ok(compacted_to.max(self.bounds.start()))
     }
 
-    /// The offset before which tombstones are old enough for a purge, if there are such.
-    pub(crate) fn wanted_purge(&self) -> Result<Option<u64>> {
+    /// The tombstones and markers that are old enough for a purge, if there are such.
+    pub(crate) fn wanted_purge(&self) -> Result<Option<PurgeEnds>> {
         let Some(tombstone_age) = self.settings.get().compaction.tombstone_age() else {
             return Ok(None);
         };
         let state = self.lock_upkeep_for_write()?.state.get();
         let is_due = state.purge_to > 0 && state.tombstone_age(self.time()) > tombstone_age;
-        Ok(is_due.then_some(state.purge_to))
+        Ok(is_due.then_some(PurgeEnds::waiting_in(&state)))
     }
 
     /// Counts a truncation at the present end, because the other log may have had later records. A
@@ -946,11 +948,21 @@ impl Log {
     }
 
     /// Whether a read from `offset` on that has met transactions has to be repeated, because they
-    /// were not all in the index.
+    /// were not all in the index. `index_version` is from before the read's files were opened.
     #[cold]
-    fn has_misjudged_transactions(&self, offset: u64) -> bool {
-        // A deletion removes aborted transactions from the index.
-        offset < self.bounds.start() || self.discover_producers()
+    fn has_misjudged_transactions(&self, offset: u64, index_version: u32) -> bool {
+        // A deletion and a compaction remove aborted transactions from the index.
+        offset < self.bounds.start()
+            || self.producer_state.index_version() != index_version
+            || self.discover_producers()
+    }
+
+    /// Where a reader goes on that is at a deleted `offset`, if it has missed no record.
+    #[cold]
+    fn skip_deleted_markers(&self, offset: u64, isolation: Isolation) -> Option<u64> {
+        let (start, skippable) = (self.bounds.start(), self.history.skippable());
+        let is_skippable = offset < start && skippable.contains(&offset);
+        (is_skippable && isolation == Isolation::ReadCommitted).then(|| skippable.end.min(start))
     }
 
     /// The segment that holds `offset`.

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 const NAME: &str = "producers";
 const NEW_NAME: &str = "producers-new";
@@ -45,6 +45,8 @@ pub(crate) struct ProducerState {
     current: Mutex<Snapshot>,
     /// It is locked after `current`.
     forgotten: Mutex<ForgottenBatches>,
+    /// See [`ProducerState::index_version`].
+    index_version: AtomicU32,
     /// What the file has. `None`: it is missing or of no use.
     saved: Mutex<Option<Saved>>,
 }
@@ -385,6 +387,13 @@ impl ProducerState {
         self.current.lock().transactions.find_aborted(batch)
     }
 
+    /// Changes when aborted transactions may have left the index, because compaction has removed
+    /// their records. A file that was opened before the change may still have these records.
+    #[inline]
+    pub(super) fn index_version(&self) -> u32 {
+        self.index_version.load(Ordering::Acquire)
+    }
+
     /// How far a reader of committed records may read in `offsets`, before it reaches a transaction
     /// in doubt.
     ///
@@ -415,10 +424,7 @@ impl ProducerState {
 
     /// Whether compaction has to keep the header of a batch, so that a replay finds this state.
     pub(super) fn needs(&self, batch: BatchRef<'_>) -> bool {
-        let begins_aborted = self
-            .find_aborted(batch)
-            .is_some_and(|aborted| aborted.offsets.start == batch.base_offset());
-        begins_aborted || self.current.lock().producers.needs(batch)
+        self.current.lock().producers.needs(batch)
     }
 
     pub(crate) fn producers(&self) -> Producers {
@@ -496,6 +502,7 @@ fn replace_snapshot(log: &Log, state: &State) -> Result<Option<u64>> {
         && snapshot.fits(log, state)
         && snapshot.has_last_batch(log)?;
     if !can_continue {
+        this.index_version.fetch_add(1, Ordering::AcqRel);
         snapshot = read_or_discard(log, state)?.unwrap_or_else(|| Snapshot {
             next_offset: log.bounds.start(),
             ..Snapshot::default()
@@ -586,6 +593,60 @@ pub(super) fn maintain(upkeep: &mut UpkeepGuard<'_>) -> Result<()> {
             && bytes_from(log, saved.next_offset) < bytes_max
     });
     if is_recent { Ok(()) } else { save(upkeep) }
+}
+
+/// Forgets the aborted transactions before `end`, whose records compaction has removed.
+pub(super) fn note_compaction(upkeep: &mut UpkeepGuard<'_>, end: u64) -> Result<()> {
+    let this = &upkeep.log.producer_state;
+    if !this.is_used() {
+        return Ok(());
+    }
+    // Raised first, so that a reader which misses an entry also sees the new version.
+    let mut current = this.current.lock();
+    this.index_version.fetch_add(1, Ordering::AcqRel);
+    current.transactions.forget_before(end);
+    drop(current);
+    save(upkeep)
+}
+
+/// The offset after the last record in `offsets` that a reader of committed records needs. `None`:
+/// there is no such record. Batches that cannot be read count as such records.
+pub(super) fn records_end(log: &Log, offsets: Range<u64>) -> Option<u64> {
+    let this = &log.producer_state;
+    if !this.is_used() {
+        return Some(offsets.end);
+    }
+    // An empty batch before this offset may have had a tombstone.
+    let purged_to = log.history.purged_to().max(log.allowed_purges().end);
+    let is_skippable = |batch: BatchRef<'_>| match batch.count() {
+        0 => batch.base_offset() >= purged_to,
+        _ => batch.is_control() || this.find_aborted(batch).is_some(),
+    };
+    // Batches can only be read forwards, so this reads growing ranges from the end backwards.
+    let (mut end, mut width) = (offsets.end, 2_u64);
+    while end > offsets.start {
+        let start = end.saturating_sub(width).max(offsets.start);
+        let (mut next_offset, mut found) = (start, None);
+        while next_offset < end {
+            let from = next_offset;
+            let visited = visit_batches(log, from, |batch, _| {
+                if batch.base_offset() > next_offset || !is_skippable(batch) {
+                    found = Some(batch.next_offset().min(end));
+                }
+                next_offset = batch.next_offset();
+                next_offset < end
+            });
+            if visited.is_err() || next_offset == from {
+                return Some(end);
+            }
+        }
+        if found.is_some() {
+            return found;
+        }
+        end = start;
+        width = width.saturating_mul(2);
+    }
+    None
 }
 
 /// About how many bytes the log has from `offset` on. A segment that cannot be read counts as

@@ -30,6 +30,8 @@ pub(crate) struct LogReader {
     /// tombstone that this reader needs.
     purges: Option<u32>,
     cursor: Arc<Cursor>,
+    /// The version of the index of transactions before the cursor's file was opened.
+    index_version: u32,
     has_failed: bool,
 }
 
@@ -56,6 +58,7 @@ impl LogReader {
             seek_error,
             purges: None,
             cursor: Arc::default(),
+            index_version: 0,
             has_failed: false,
         }
     }
@@ -204,7 +207,8 @@ impl LogReader {
         let is_truncated = truncated_to.is_some_and(|end| end < self.position);
         let is_purged = self
             .purges
-            .is_some_and(|purges| purges < log.history.purges());
+            .is_some_and(|purges| purges < log.history.purges())
+            && self.position < log.history.purged_to();
         self.position < log.bounds.start()
             || (is_purged || self.has_missed_purge()) && !is_truncated
     }
@@ -290,6 +294,10 @@ impl LogReader {
         }
         let (start, log_end) = (log.bounds.start(), log.bounds.end());
         if !(start..=log_end).contains(&self.position) {
+            if let Some(next_offset) = log.skip_deleted_markers(self.position, self.isolation) {
+                self.position = next_offset.min(self.until).max(self.position);
+                return Ok(None);
+            }
             bail!(
                 OutOfRange,
                 "offset {}: the log has the offsets {start} to {log_end}",
@@ -312,11 +320,15 @@ impl LogReader {
             let is_new = cursor.is_none();
             let (segment, frames) = match &mut cursor {
                 Some(cursor) => cursor,
-                None => cursor.insert(self.open_cursor(&mut purges)?),
+                None => {
+                    self.index_version = log.producer_state.index_version();
+                    cursor.insert(self.open_cursor(&mut purges)?)
+                }
             };
             match frames.records(segment, self.position..end, &log.id, &is_aborted)? {
                 Some(_)
-                    if has_transactions.get() && log.has_misjudged_transactions(self.position) =>
+                    if has_transactions.get()
+                        && log.has_misjudged_transactions(self.position, self.index_version) =>
                 {
                     drop((kept, truncations));
                     return self.read_once();

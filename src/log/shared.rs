@@ -109,7 +109,8 @@ pub(crate) struct Shared {
     pub(crate) journal: OnceLock<Arc<Journal>>,
     /// Present if this process only reads the logs of a broker.
     pub(crate) journal_view: OnceLock<JournalView>,
-    /// Called with the offsets that a log has deleted, while its locks are held.
+    /// Called after a deletion, while the locks of the log are held, with the offsets at which a
+    /// reader has missed records because of it.
     pub(crate) on_deletion: OnceLock<OnDeletion>,
     /// Called when a log has found open transactions in its files. It must not block.
     pub(crate) on_open_transactions: OnceLock<Box<dyn Fn() + Send + Sync>>,

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 pub(crate) const NAME: &str = "state";
 pub(crate) const COPY_MAGIC: &[u8; 8] = b"annalsta";
+const EXTENSION_MAGIC: &[u8; 8] = b"annalext";
 const MARK_MAGIC: &[u8; 8] = b"annalmrk";
 const VERSION: u32 = 1;
 /// Each copy and each mark has a block of its own, so that a torn write damages one of them at
@@ -51,13 +52,20 @@ pub(crate) struct State {
     pub(crate) last_cut_is_loss: bool,
     /// The log is compacted up to here: no key has two records before this offset.
     pub(crate) compacted_to: u64,
-    /// The tombstones before this offset can be removed some time after `purge_since`. 0: there are
-    /// none.
+    /// The tombstones and markers before this offset can be removed some time after `purge_since`.
+    /// 0: there are none.
     pub(crate) purge_to: u64,
+    /// The offset after the last of these tombstones. 0: only markers wait.
+    pub(crate) tombstones_end: u64,
     /// When these tombstones were the last records of their keys, by the clock of the log.
     pub(crate) purge_since: u32,
-    /// Counts how often tombstones were removed.
+    /// Counts how often tombstones or markers were removed.
     pub(crate) purges: u32,
+    /// No tombstone at or after this offset was removed.
+    pub(crate) purged_to: u64,
+    /// The start and the end of the last deleted offsets, if they had only markers and aborted
+    /// records. A reader of committed records that is among them has missed nothing.
+    pub(crate) skippable: (u64, u64),
     /// The log may have batches with a producer id, so opening it includes a replay.
     pub(crate) has_producers: bool,
 }
@@ -120,7 +128,7 @@ impl StateFile {
         file.reserve(FILE_LEN)?;
         // A sync may have stored a state since the log was opened.
         if read_blocks(&*file)?.0 == [None; 2] {
-            let block = block(COPY_MAGIC, State::default().numbers());
+            let block = State::default().block();
             file.write_at(&block, 0)?;
             file.write_at(&block, BLOCK_LEN)?;
         }
@@ -204,7 +212,7 @@ impl StateFile {
         }
         self.state.generation = self.state.generation.max(1);
         for copy in [self.state.generation % 2, (self.state.generation + 1) % 2] {
-            file.write_at(&block(COPY_MAGIC, self.state.numbers()), copy * BLOCK_LEN)?;
+            file.write_at(&self.state.block(), copy * BLOCK_LEN)?;
             file.sync()?;
         }
         if is_new {
@@ -278,6 +286,7 @@ impl State {
         self.truncations += 1;
         self.compacted_to = self.compacted_to.min(end);
         self.purge_to = self.purge_to.min(end);
+        self.purged_to = self.purged_to.min(end);
     }
 
     /// For how long the tombstones before `purge_to` have waited, at the time `now` of the log's
@@ -296,6 +305,46 @@ impl State {
         )
     }
 
+    /// The bytes of a copy, and of the extension that follows it.
+    fn block(&self) -> Vec<u8> {
+        let extension = [
+            self.generation,
+            self.tombstones_end,
+            self.purged_to,
+            self.skippable.0,
+            self.skippable.1,
+            0,
+            0,
+            0,
+        ];
+        [
+            block(COPY_MAGIC, self.numbers()),
+            block(EXTENSION_MAGIC, extension),
+        ]
+        .concat()
+    }
+
+    /// Reads the copy at a position of the file, if it is good.
+    fn read(file: &dyn File, position: u64) -> Result<Option<Self>> {
+        // One read, so that a follower gets both parts from the same write.
+        let mut bytes = [[0; BLOCK_USED]; 2];
+        file.read_at(bytes.as_flattened_mut(), position)?;
+        let Some(numbers) = parse_block(bytes[0], COPY_MAGIC)? else {
+            return Ok(None);
+        };
+        let mut state = Self::from_numbers(&numbers);
+        // An earlier version of annals changes a copy and leaves the extension as it is.
+        if let Some([generation, tombstones_end, purged_to, from, to, ..]) =
+            parse_block(bytes[1], EXTENSION_MAGIC)?
+            && generation == state.generation
+        {
+            state.tombstones_end = tombstones_end;
+            state.purged_to = purged_to;
+            state.skippable = (from, to);
+        }
+        Ok(Some(state))
+    }
+
     fn numbers(&self) -> Numbers {
         let cut_at = self.cut_at.unwrap_or(NONE);
         let purges = u64::from(self.purge_since) | u64::from(self.purges) << 32;
@@ -311,6 +360,7 @@ impl State {
         ]
     }
 
+    /// The fields of the extension get values that are safe for any log.
     fn from_numbers(
         &[
             generation,
@@ -334,8 +384,14 @@ impl State {
             last_cut_is_loss: last_cut & LOSS_BIT != 0,
             compacted_to: compacted_to & !PRODUCERS_BIT,
             purge_to,
+            tombstones_end: purge_to,
             purge_since,
             purges,
+            purged_to: match purges {
+                0 => 0,
+                _ => compacted_to & !PRODUCERS_BIT,
+            },
+            skippable: (0, 0),
             has_producers: compacted_to & PRODUCERS_BIT != 0,
         }
     }
@@ -404,24 +460,20 @@ fn block(magic: &[u8; 8], numbers: Numbers) -> Vec<u8> {
 
 /// The two copies of the state, and the two marks. `None`: it was never written, or is damaged.
 pub(crate) fn read_blocks(file: &dyn File) -> Result<(Pair<State>, Pair<Synced>)> {
-    let copies = [
-        read_block(file, 0, COPY_MAGIC)?,
-        read_block(file, 1, COPY_MAGIC)?,
-    ];
-    let marks = [
-        read_block(file, 2, MARK_MAGIC)?,
-        read_block(file, 3, MARK_MAGIC)?,
-    ];
+    let read_mark = |position| -> Result<_> {
+        let mut bytes = [0; BLOCK_USED];
+        file.read_at(&mut bytes, position)?;
+        let numbers = parse_block(bytes, MARK_MAGIC)?;
+        Ok(numbers.as_ref().map(Synced::from_numbers))
+    };
     Ok((
-        copies.map(|copy| copy.as_ref().map(State::from_numbers)),
-        marks.map(|mark| mark.as_ref().map(Synced::from_numbers)),
+        [State::read(file, 0)?, State::read(file, BLOCK_LEN)?],
+        [read_mark(2 * BLOCK_LEN)?, read_mark(3 * BLOCK_LEN)?],
     ))
 }
 
 /// The numbers of a block, if it is good.
-fn read_block(file: &dyn File, number: u64, magic: &[u8; 8]) -> Result<Option<Numbers>> {
-    let mut bytes = [0; BLOCK_USED];
-    file.read_at(&mut bytes, number * BLOCK_LEN)?;
+fn parse_block(mut bytes: [u8; BLOCK_USED], magic: &[u8; 8]) -> Result<Option<Numbers>> {
     let (version, crc) = (u32_at(&bytes, 8), u32_at(&bytes, 12));
     bytes[12..16].fill(0);
     if bytes[..8] != *magic || crc != crc32fast::hash(&bytes) {

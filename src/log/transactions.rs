@@ -32,7 +32,10 @@ impl TransactionIndex {
             if let (Some(start), Outcome::Aborted) = (start, marker.outcome) {
                 self.aborted.insert((marker.producer_id, offset), start);
             }
-        } else if let Some(producer_id) = batch.transactional_producer() {
+        } else if let Some(producer_id) = batch.transactional_producer()
+            // Compaction has left only the header, and may be about to remove the marker.
+            && batch.count() > 0
+        {
             self.open.entry(producer_id).or_insert(offset);
         }
     }

@@ -279,11 +279,21 @@ impl<'a> UpkeepGuard<'a> {
     /// Deletes the records before `start`, which have to be durable. Their files stay.
     fn move_start(&mut self, start: u64) -> Result<()> {
         let log = self.log;
-        self.commit_state(|state| state.log_start = start)?;
-        let old_start = log.bounds.advance_start(start);
+        let old_start = log.bounds.start();
+        // Readers before this offset have missed records in earlier deletions.
+        let missed_end = match log.history.skippable() {
+            skippable if skippable.end == old_start => skippable.start,
+            _ => old_start,
+        };
+        let records_end = producer_state::records_end(log, old_start..start).unwrap_or(missed_end);
+        self.commit_state(|state| {
+            state.log_start = start;
+            state.skippable = (records_end, start);
+        })?;
+        log.bounds.advance_start(start);
         log.producer_state.note_deletion(start);
         if let Some(on_deletion) = log.shared.on_deletion.get() {
-            on_deletion(&log.id, old_start..start);
+            on_deletion(&log.id, missed_end..records_end);
         }
         Ok(())
     }
@@ -459,7 +469,7 @@ impl<'a> UpkeepGuard<'a> {
                 .map(|tail| (tail.base_offset, Slot::open(tail))),
         );
         log.segments.reset(slots);
-        log.history.load(&state);
+        log.history.publish(&state);
         log.bounds.reset(state.log_start.min(end), durable, end);
 
         // A power cut may have left a part of a new file `state`, which has to be created again.

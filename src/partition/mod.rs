@@ -1483,6 +1483,58 @@ impl Partition {
         result
     }
 
+    /// Moves each offset past the markers and aborted records that it points at in its partition.
+    /// After an error, or after very many such batches, an offset stays where it has got to.
+    pub(crate) fn skip_markers<'a>(
+        positions: impl IntoIterator<Item = (&'a Self, &'a mut u64)>,
+        isolation: Isolation,
+    ) {
+        const ROUNDS_MAX: usize = 64;
+        let limits = FetchLimits {
+            level: Durability::Written,
+            isolation,
+            ..FetchLimits::about(16 << 10)
+        };
+        let mut left = Vec::from_iter(positions);
+        left.retain(|(partition, _)| partition.may_have_markers());
+        for _ in 0..ROUNDS_MAX {
+            left.retain(|(partition, offset)| **offset < partition.known_offsets().end);
+            // Leaders are asked for several partitions at once, but each answer can be large.
+            let mut next = Vec::new();
+            while !left.is_empty() {
+                let some = left.drain(..left.len().min(32));
+                let begin = |it: (&'a Self, &'a mut u64)| (it.0.fetch(*it.1, limits), it);
+                for (fetch, (partition, offset)) in Vec::from_iter(some.map(begin)) {
+                    let fetched = match &partition.0 {
+                        Target::Routed(routed) if routed.may_block() => {
+                            routed.block_on(&fetch).map(Some)
+                        }
+                        _ => fetch.finish(Some(Waker::noop())),
+                    };
+                    match fetched {
+                        Ok(Some(fetched)) if fetched.skip_markers(offset) => {
+                            next.push((partition, offset));
+                        }
+                        // Each further partition might wait as long.
+                        Err(error) if error.kind() == ErrorKind::Unavailable => return,
+                        _ => {}
+                    }
+                }
+            }
+            left = next;
+        }
+    }
+
+    fn may_have_markers(&self) -> bool {
+        let has_producers = |log: &Log| log.producer_state.is_used();
+        match &self.0 {
+            Target::Local(log) | Target::Follower(log) => has_producers(log),
+            Target::Routed(routed) => routed
+                .replica()
+                .is_ok_and(|replica| replica.is_none_or(|log| has_producers(&log))),
+        }
+    }
+
     /// Like [`Partition::ask_leaders`], but waits as long as a read would, and accepts no replica
     /// in place of a leader. Afterwards the known offsets cover all acknowledged records.
     ///

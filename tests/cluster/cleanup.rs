@@ -20,6 +20,44 @@ fn keys(broker: &Broker) -> Result<Vec<String>> {
 }
 
 #[test]
+fn the_purge_of_markers_stops_no_reader() -> Result<()> {
+    let (_network, servers) = three();
+    let options = TopicOptions::new().compaction(Compaction::ByKey(Duration::from_secs(1)));
+    let broker = &servers[0].broker;
+    let prices = broker.create_topic("prices", options)?;
+    let log = prices.partition(0)?;
+    for key in ["apple", "pear"] {
+        log.append([Record::new("1").key(key)]).wait()?;
+    }
+    let mut slow = log.read(0).until(1);
+    assert_eq!(slow.next().unwrap()?.len(), 1);
+    let mut producer = (broker.transactional_producer("shop").buffer_bytes(0)).build()?;
+    for _ in 0..20 {
+        let mut transaction = producer.begin()?;
+        transaction.send(&prices, Record::new("2").key("plum"))?;
+        transaction.abort()?;
+    }
+    let end = log.log_end_offset();
+    let mut compacted = Vec::new();
+    for server in &servers {
+        let log = wait_for("topic", || server.broker.topic("prices").ok()).partition(0)?;
+        let stats = || log.stats().ok().filter(|it| it.log_end_offset == end);
+        wait_for("copy", stats);
+        log.compact()?;
+        compacted.push((log.stats()?.disk_bytes, log));
+    }
+    for (bytes, log) in compacted {
+        // A marker takes more than 80 bytes, and the last five stay.
+        let is_purged = || log.stats().is_ok_and(|it| it.disk_bytes < bytes - 14 * 80);
+        wait_for("purge", || is_purged().then_some(()));
+        assert_eq!(log.last_stable_offset(), end);
+    }
+    assert_eq!(slow.until(u64::MAX).next().unwrap()?.len(), 1);
+    assert_eq!(keys(broker)?, ["apple", "pear"]);
+    Ok(())
+}
+
+#[test]
 fn tombstones_are_removed_when_all_replicas_have_them() -> Result<()> {
     let (network, mut servers) = three();
     let options = TopicOptions::new().compaction(Compaction::ByKey(Duration::from_secs(1)));

@@ -204,7 +204,8 @@ impl State {
                 topic_id,
                 partition,
                 before,
-            } => shard.purge_tombstones((*topic_id, *partition), *before),
+                markers_before,
+            } => shard.purge((*topic_id, *partition), *before, *markers_before),
             Command::ForgetTopic { topic_id } => shard.forget_topic(*topic_id),
             Command::CreateTopic { name, settings } => catalog.create_topic(name, settings)?,
             Command::AlterTopic {

@@ -114,13 +114,18 @@ impl ShardState {
         }
     }
 
-    pub(super) fn purge_tombstones(&mut self, key: (u128, u32), before: u64) {
-        if let Some(log) = self.logs.get_mut(&key)
-            && log.purges.end < before
-            && before <= log.end
-        {
-            log.purges.count = log.purges.count.saturating_add(1);
-            log.purges.end = before;
+    /// Allows the purge of the tombstones before `before`, and of the markers before
+    /// `markers_before`.
+    pub(super) fn purge(&mut self, key: (u128, u32), before: u64, markers_before: u64) {
+        let Some(PartitionState { end, purges, .. }) = self.logs.get_mut(&key) else {
+            return;
+        };
+        if purges.end < before && before <= *end {
+            purges.count = purges.count.saturating_add(1);
+            purges.end = before;
+        }
+        if markers_before <= *end {
+            purges.markers_end = purges.markers_end.max(markers_before);
         }
     }
 

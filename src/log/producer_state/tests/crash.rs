@@ -252,8 +252,8 @@ impl World {
         Ok(())
     }
 
-    fn check_state(&self, log: &Partition) {
-        let log = log_of(log);
+    fn check_state(&self, partition: &Partition) {
+        let log = log_of(partition);
         let mut replayed = Snapshot {
             next_offset: log.bounds.start(),
             ..Snapshot::default()
@@ -269,8 +269,18 @@ impl World {
             expected.note(BatchRef::framed(sealed.framed(sent.offset)), 0);
         }
         let current = log.producer_state.current.lock().clone();
+        // Compaction removes aborted records, the oldest first, and the index then forgets them.
+        let with_records = all_batches(partition);
+        let with_records = with_records.iter().filter(|it| it.batch().count() > 0);
+        let judge = |snapshot: &Snapshot| {
+            let index = &snapshot.transactions;
+            let is_aborted = |it: &SealedBatch| index.find_aborted(it.batch()).is_some();
+            let aborted: Vec<_> = with_records.clone().map(is_aborted).collect();
+            (aborted, index.first_open())
+        };
         for found in [current, replayed] {
-            assert_eq!(found.transactions, expected.transactions);
+            assert_eq!(judge(&found), judge(&expected));
+            assert!(self.is_compacted || found.transactions == expected.transactions);
             assert_eq!(found.producers.describe(), expected.producers.describe());
             // After compaction, a replay may not see that a marker has raised the epoch.
             assert!(self.is_compacted || found.producers == expected.producers);
