@@ -2,6 +2,9 @@
 //!
 //! A client sees a record when it has reached the `read_level` of its topic. That is its high
 //! watermark. There are no fetch sessions: each request names all of its partitions.
+//!
+//! A compacted log covers its gaps with empty batches. Kafka has no such batches, and some clients
+//! fail on them. So a client gets one only if nothing else moves it to the end of the log.
 
 use crate::kafka::access::{Operation, Resource};
 use crate::kafka::call::Call;
@@ -26,7 +29,7 @@ use crate::kafka::wire::{
 use crate::log::{FetchLimits, Fetched, OffsetQuery, Offsets};
 use crate::partition::Partition;
 use crate::receipt::Durability;
-use crate::record::{self, BatchRef, Isolation};
+use crate::record::{self, Isolation};
 use crate::topic::Topic;
 use std::sync::Arc;
 use std::task::Waker;
@@ -37,6 +40,9 @@ const FETCH_BYTES_MAX: usize = 16 << 20;
 
 /// A fetch that has some records, but fewer than its `min_bytes`, reads at most this often.
 const READS_MAX: u32 = 16;
+
+/// A fetch that finds only empty batches reads on at most this often.
+const EMPTY_READS_MAX: u32 = 1000;
 
 /// The longest wait for the sync of records that were acknowledged without one.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -150,24 +156,34 @@ impl Read {
             level: topic.options().read_level,
             isolation,
         };
+        let read = |from| call.read(partition.fetch(from, limits), topic, &partition);
+        let mut fetched = read(from).await?;
+        for _ in 0..EMPTY_READS_MAX {
+            let next_offset =
+                next_offset(&fetched).filter(|it| *it < fetched.readable_end(isolation));
+            match next_offset {
+                Some(next_offset) if fetched.iter().all(|batch| batch.count() == 0) => {
+                    fetched = read(next_offset).await?;
+                }
+                _ => break,
+            }
+        }
+        let end = fetched.readable_end(isolation);
+        let has_more = next_offset(&fetched).unwrap_or(from) < end;
+        let mut batches = without_empty_batches(&mut fetched);
         let Fetched {
-            batches,
             log_start,
             log_end,
             stable_end,
             aborted,
             ..
-        } = call
-            .read(partition.fetch(from, limits), topic, &partition)
-            .await?;
-        let end = visible_end(isolation, log_end, stable_end);
+        } = fetched;
         self.bytes += batches.len();
-        self.is_urgent |= self.bytes > 0 && next_offset(&batches).unwrap_or(from) < end;
+        self.is_urgent |= self.bytes > 0 && has_more;
         let awaited = (partition, end.max(from), limits.level, isolation);
         self.ends.partitions.push(awaited);
         // A directory that was detached has batches with the epochs of its former cluster. After a
         // commit with such an epoch, Java's consumer would ignore all metadata as outdated.
-        let mut batches = Arc::unwrap_or_clone(batches);
         record::limit_leader_epochs(&mut batches, epoch.unsigned_abs());
         let describe = |aborted: record::AbortedTransaction| {
             message!(AbortedTransaction {
@@ -210,14 +226,21 @@ fn fetched_topic(call: &Call, wanted: &FetchTopic) -> Answer<Topic> {
     Ok(topic)
 }
 
-/// The offset after the last of some batches.
-fn next_offset(mut batches: &[u8]) -> Option<u64> {
-    let mut last = None;
-    while !batches.is_empty() {
-        let (batch, rest) = batches.split_at_checked(BatchRef::len(batches))?;
-        (last, batches) = (Some(batch), rest);
+/// The offset after the last fetched batch.
+fn next_offset(fetched: &Fetched) -> Option<u64> {
+    fetched.iter().last().map(|last| last.next_offset())
+}
+
+/// The fetched batches that have records. If none has, the last one.
+fn without_empty_batches(fetched: &mut Fetched) -> Vec<u8> {
+    if fetched.iter().all(|batch| batch.count() > 0) {
+        return Arc::unwrap_or_clone(std::mem::take(&mut fetched.batches));
     }
-    Some(BatchRef::unverified(last?)?.next_offset())
+    let mut kept = Vec::from_iter(fetched.iter().filter(|batch| batch.count() > 0));
+    if kept.is_empty() {
+        kept.extend(fetched.iter().last());
+    }
+    Vec::from_iter(kept.iter().map(|batch| batch.bytes)).concat()
 }
 
 /// Partitions, each with the offset of the next record that is awaited, and what makes it visible.

@@ -153,7 +153,10 @@ impl Log {
                     batches.extend_from_slice(batch.bytes);
                     if limits.isolation == Isolation::ReadCommitted && batch.is_transactional() {
                         has_transactions = true;
+                        // The marker that ends the list's entry for a client may be gone if
+                        // the transaction has no records any more.
                         let found = self.producer_state.find_aborted(batch);
+                        let found = found.filter(|_| batch.count() > 0);
                         aborted.extend(found.map(|found| (found.offsets.start, found)));
                     }
                 })?;

@@ -263,6 +263,38 @@ fn a_fetch_returns_whole_batches_within_its_limits_but_at_least_one() {
     assert_eq!(read(-1, -1), [vec![0], vec![]]);
 }
 
+/// kafka-go panics if two empty batches follow each other.
+#[test]
+fn a_fetch_has_an_empty_batch_only_if_no_record_follows() -> annals::Result<()> {
+    let fixture = Fixture::new();
+    let compaction = annals::Compaction::ByKey(Duration::from_secs(3600));
+    let options = TopicOptions::new().compaction(compaction);
+    let topic = fixture.broker.create_topic("prices", options)?;
+    let (log, mut client) = (topic.partition(0)?, fixture.client());
+    // The log keeps the headers of a producer's last five batches.
+    let options = fixture.broker.transactional_producer("shop");
+    let mut producer = options.buffer_bytes(0).build()?;
+    log.append([Record::new("1").key("tea")]).wait()?;
+    let mut transaction = producer.begin()?;
+    for _ in 0..8 {
+        transaction.send(&topic, Record::new("2").key("milk"))?;
+    }
+    transaction.commit()?;
+    log.append([Record::new("3").key("milk")]).wait()?;
+    log.compact()?;
+
+    // The marker has the offset 9.
+    assert_eq!(base_offsets(&client.fetch("prices", 0, 0)), [0, 9, 10]);
+    let mut small = fetch("prices", 0, 1);
+    small.topics[0].partitions[0].partition_max_bytes = 1;
+    assert_eq!(base_offsets(&fetched(client.call(12, small))), [9]);
+
+    // A client gets past the empty batches at the end of the log.
+    log.truncate(9)?;
+    assert_eq!(base_offsets(&client.fetch("prices", 0, 1)), [8]);
+    Ok(())
+}
+
 #[test]
 fn a_fetch_with_an_error_does_not_wait() {
     let fixture = Fixture::new();
