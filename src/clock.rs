@@ -36,6 +36,8 @@ pub struct Clock {
     start: Instant,
     /// `None`: this is the clock of the system.
     manual: Option<Arc<Mutex<ManualTime>>>,
+    /// See [`Clock::trust_time_of_day`].
+    is_trusted: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +65,7 @@ impl Clock {
         Self {
             start: Instant::now(),
             manual: None,
+            is_trusted: false,
         }
     }
 
@@ -83,6 +86,44 @@ impl Clock {
         Self {
             manual: Some(Arc::new(Mutex::new(manual))),
             ..Self::system()
+        }
+    }
+
+    /// Lets records become older by the time of day, also while no program runs.
+    ///
+    /// By default, a clock that is set forward must not delete anything early. So the time while a
+    /// broker is closed counts only up to a limit, and the time while the computer sleeps does not
+    /// count. A program that runs rarely then keeps records much longer than their
+    /// [`Retention::Age`](crate::Retention::Age). With this clock, all that time counts for records
+    /// and tombstones, and the closed time for the offsets of groups. If the time of day jumps
+    /// forward by mistake, they are deleted that much earlier.
+    ///
+    #[doc = example!(path)]
+    /// // This job runs once a month, on a computer with a time server.
+    /// let clock = Clock::system().trust_time_of_day();
+    /// let broker = Broker::options().clock(clock).open(&path)?;
+    #[doc = example!(end)]
+    #[must_use]
+    pub fn trust_time_of_day(self) -> Self {
+        Self {
+            is_trusted: true,
+            ..self
+        }
+    }
+
+    /// Whether the time of day is trusted.
+    pub(crate) fn is_trusted(&self) -> bool {
+        self.is_trusted
+    }
+
+    /// The time that has passed since the time of day was `earlier`. Unless the time of day is
+    /// trusted, at most `limit` counts.
+    pub(crate) fn time_since(&self, earlier: Timestamp, limit: Duration) -> Duration {
+        let passed = time_between(earlier, self.timestamp());
+        if self.is_trusted {
+            passed
+        } else {
+            passed.min(limit)
         }
     }
 

@@ -561,7 +561,8 @@ impl Retention {
     /// The time while the log is closed counts as well, up to a limit for each restart. The limit
     /// is a quarter of this age, or of the time for which tombstones stay if that is shorter, and
     /// at least a second. So setting the system clock forward does not expire fresh records. While
-    /// the computer sleeps, records do not become older.
+    /// the computer sleeps, records do not become older. To count all of this time, use
+    /// [`Clock::trust_time_of_day`](crate::Clock::trust_time_of_day).
     #[doc(alias = "retention.ms")]
     pub const fn Age(age: Duration) -> Self {
         Self {

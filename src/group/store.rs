@@ -10,7 +10,6 @@
 //! The records have the form that Kafka gives them, so that programs which watch groups can read
 //! them. Members are not stored, because they end with their process.
 
-use crate::clock::time_between;
 use crate::coordinator::{
     Committed, CommittedOffset, Coordinator, Event, GroupOffsets, Millis, Offsets, to_millis,
 };
@@ -187,8 +186,8 @@ impl OffsetLog {
             // The time of day may have been set while no process ran. So that time counts for a
             // quarter of the retention at most, and never for weeks.
             let closed_max = self.retention.min(Duration::from_secs(7 * 86_400)) / 4;
-            let closed = time_between(Timestamp::from_millis(written), clock.timestamp());
-            let age = age.max(0).saturating_add(to_millis(closed.min(closed_max)));
+            let closed = clock.time_since(Timestamp::from_millis(written), closed_max);
+            let age = age.max(0).saturating_add(to_millis(closed));
             Some(to_millis(clock.now()) - age)
         };
         let mut offsets = Offsets::default();

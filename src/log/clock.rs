@@ -12,57 +12,70 @@ const CLOSED_MAX: Duration = Duration::from_secs(86_400);
 /// It measures the age of records. The time of day cannot do that, because it may be set, or be
 /// wrong after a boot. While the log is open, this clock follows the monotonic clock of the system.
 /// The time for which the log was closed is only known from the time of day, so it counts only up
-/// to a limit.
+/// to a limit. If the program trusts the time of day, this clock follows each of its steps forward.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LogClock {
     /// What this clock showed when it was last set.
     start: Duration,
     /// What the monotonic clock showed then.
     set_at: Duration,
+    /// The time of day then.
+    time_of_day: Timestamp,
 }
 
 impl LogClock {
     /// Continues from `last`, the result of [`LogClock::note`] in an earlier process. `age` is the
     /// shortest age at which something is deleted.
-    pub(super) fn resume(
-        last: (u32, Timestamp),
-        now: Duration,
-        time_of_day: Timestamp,
-        age: Option<Duration>,
-    ) -> Self {
+    pub(super) fn resume(last: (u32, Timestamp), clock: &Clock, age: Option<Duration>) -> Self {
         // The stored time has whole seconds, so with a lower limit the clock might never move.
         let closed_max = age
             .map_or(CLOSED_MAX, |age| age / 4)
             .max(Duration::from_secs(1));
         Self {
-            start: Duration::from_secs(last.0.into())
-                + time_between(last.1, time_of_day).min(closed_max),
-            set_at: now,
+            start: Duration::from_secs(last.0.into()) + clock.time_since(last.1, closed_max),
+            set_at: clock.now(),
+            time_of_day: clock.timestamp(),
         }
     }
 
-    /// Sets the clock forward to `time`, unless it is later. The monotonic clock shows `now`.
-    pub(super) fn advance_to(&mut self, time: u32, now: Duration) {
-        if self.at(now) < time {
-            self.start = Duration::from_secs(time.into());
-            self.set_at = now;
-        }
+    /// Sets the clock forward to `time`, unless it is later.
+    pub(super) fn advance_to(&mut self, time: u32, clock: &Clock) {
+        let present = self.exact_time(clock);
+        self.start += Duration::from_secs(time.into()).saturating_sub(present);
     }
 
     /// The time of this clock, and the time of day at which that second began.
-    pub(super) fn note(&self, clock: &Clock) -> (u32, Timestamp) {
-        let now = clock.now();
-        let fraction = (self.start + now.saturating_sub(self.set_at)).subsec_millis();
-        (
-            self.at(now),
-            clock.timestamp() - Duration::from_millis(fraction.into()),
-        )
+    pub(super) fn note(&mut self, clock: &Clock) -> (u32, Timestamp) {
+        let time = self.exact_time(clock);
+        let fraction = Duration::from_millis(time.subsec_millis().into());
+        (seconds(time), clock.timestamp() - fraction)
     }
 
-    /// The time of this clock, in seconds, when the monotonic clock shows `now`.
-    pub(super) fn at(&self, now: Duration) -> u32 {
-        u32::try_from((self.start + now.saturating_sub(self.set_at)).as_secs()).unwrap_or(u32::MAX)
+    /// The time of this clock, in seconds.
+    pub(super) fn time(&mut self, clock: &Clock) -> u32 {
+        seconds(self.exact_time(clock))
     }
+
+    fn exact_time(&mut self, clock: &Clock) -> Duration {
+        let now = clock.now();
+        let passed = now.saturating_sub(self.set_at);
+        if clock.is_trusted() {
+            let time_of_day = clock.timestamp();
+            let by_time_of_day = time_between(self.time_of_day, time_of_day);
+            // The computer has slept, or the time of day was set. Smaller differences are noise.
+            if by_time_of_day.abs_diff(passed) > Duration::from_secs(1) {
+                self.start += by_time_of_day.max(passed);
+                self.set_at = now;
+                self.time_of_day = time_of_day;
+                return self.start;
+            }
+        }
+        self.start + passed
+    }
+}
+
+fn seconds(time: Duration) -> u32 {
+    u32::try_from(time.as_secs()).unwrap_or(u32::MAX)
 }
 
 /// When a log was last used, and when its background work is due, by the monotonic clock.
@@ -130,17 +143,11 @@ mod tests {
             (43, 42),
             (1_000_000, 42),
         ] {
-            let clock = LogClock::resume((HOUR, noon), Duration::from_secs(77), after(hours), week);
-            assert_eq!(
-                clock.at(Duration::from_secs(77)),
-                HOUR * (1 + counted),
-                "{hours}"
-            );
-            assert_eq!(
-                clock.at(Duration::from_secs(80)),
-                HOUR * (1 + counted) + 3,
-                "{hours}"
-            );
+            let system = Clock::manual(after(hours));
+            let mut clock = LogClock::resume((HOUR, noon), &system, week);
+            assert_eq!(clock.time(&system), HOUR * (1 + counted), "{hours}");
+            system.advance(Duration::from_secs(3));
+            assert_eq!(clock.time(&system), HOUR * (1 + counted) + 3, "{hours}");
         }
     }
 }

@@ -150,11 +150,10 @@ impl Log {
         shared: &Arc<Shared>,
     ) -> Result<Arc<Self>> {
         let state = StateFile::read(directory.clone())?;
-        let now = shared.schedule.clock.now();
-        let time_of_day = shared.schedule.clock.timestamp();
+        let system_clock = &shared.schedule.clock;
         let stored = state.synced.map(|synced| (synced.time, synced.time_of_day));
-        let stored = stored.unwrap_or((0, time_of_day));
-        let clock = LogClock::resume(stored, now, time_of_day, settings.shortest_age());
+        let stored = stored.unwrap_or((0, system_clock.timestamp()));
+        let mut clock = LogClock::resume(stored, system_clock, settings.shortest_age());
         let log = Arc::new_cyclic(|this| Self {
             this: this.clone(),
             directory,
@@ -165,10 +164,10 @@ impl Log {
             segments: SegmentSet::default(),
             producer_state: ProducerState::default(),
             writer: Mutex::new(Writer::new(clock)),
-            upkeep: Mutex::new(Upkeep::new(state, clock.at(now))),
+            upkeep: Mutex::new(Upkeep::new(state, clock.time(system_clock))),
             sync_waiters: SyncWaiters::default(),
             journal: OnceLock::new(),
-            timer: MaintenanceTimer::new(now),
+            timer: MaintenanceTimer::new(system_clock.now()),
             health: shared.health().for_partition(&id),
             unreported: UnreportedErrors::default(),
             open_batches: OpenBatches::default(),
@@ -777,8 +776,8 @@ impl Log {
 
     /// Sets the log's clock forward, so that copied records keep their age.
     pub(crate) fn advance_time(&self, time: u32) {
-        let now = self.now();
-        self.writer.lock().clock.advance_to(time, now);
+        let clock = &self.shared.schedule.clock;
+        self.writer.lock().clock.advance_to(time, clock);
     }
 }
 
@@ -1068,7 +1067,7 @@ impl Log {
 
     /// The time of the log's clock, in seconds.
     pub(crate) fn time(&self) -> u32 {
-        self.writer.lock().clock.at(self.now())
+        self.writer.lock().clock.time(&self.shared.schedule.clock)
     }
 
     /// Schedules [`Log::maintain`] after `delay`, unless it is scheduled earlier.

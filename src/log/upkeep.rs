@@ -478,6 +478,6 @@ impl<'a> UpkeepGuard<'a> {
         self.damage = plan.damage.take();
         self.may_end_early = plan.may_end_early;
         producer_state::load(self)?;
-        last.map_or(Ok(()), |last| writer.resume_clock(last, log.now()))
+        last.map_or(Ok(()), |last| writer.resume_clock(last, log))
     }
 }

@@ -168,7 +168,7 @@ impl Writer {
     /// Reads the log's clock, and checks the age of the active segment.
     #[cold]
     fn refresh_age(&mut self, log: &Log, time_of_day: Timestamp) {
-        self.age.now = self.clock.at(log.now());
+        self.age.now = self.clock.time(&log.shared.schedule.clock);
         self.age.refreshed_at = time_of_day;
         let age = Duration::from_secs(self.age.now.saturating_sub(self.age.first_append).into());
         self.age.is_exceeded = self.has_batches() && age >= log.settings.get().roll_age();
@@ -300,8 +300,9 @@ impl Writer {
     }
 
     /// Takes over the times of the last segment that recovery has found.
-    pub(super) fn resume_clock(&mut self, last: &Segment, now: Duration) -> Result<()> {
-        self.clock.advance_to(last.last_append(), now);
+    pub(super) fn resume_clock(&mut self, last: &Segment, log: &Log) -> Result<()> {
+        self.clock
+            .advance_to(last.last_append(), &log.shared.schedule.clock);
         self.age.first_append = last.first_append()?.unwrap_or_default();
         Ok(())
     }

@@ -295,6 +295,34 @@ fn a_wrong_clock_does_not_make_records_old() {
     }
 }
 
+#[test]
+fn with_a_trusted_clock_records_become_older_while_the_log_is_closed_or_asleep() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let clock = Clock::manual(Timestamp::from_millis(1_800_000_000_000)).trust_time_of_day();
+    let options = Partition::options()
+        .settings(TopicOptions::new().retention(Retention::Age(7 * DAY)))
+        .clock(clock.clone())
+        .maintenance(Maintenance::Manual);
+    let start_after_append = |log: &Partition| -> Result<u64> {
+        log.append([Record::new("21.5")]).wait()?;
+        log.maintain()?;
+        Ok(log.log_start_offset())
+    };
+    let log = options.clone().open_in(disk.root())?;
+    assert_eq!(start_after_append(&log)?, 0);
+    log.close()?;
+    clock.advance(30 * DAY);
+    let log = options.open_in(disk.root())?;
+    assert_eq!(start_after_append(&log)?, 1);
+
+    // While the computer sleeps, only the time of day goes on.
+    clock.set(clock.timestamp() + 30 * DAY);
+    assert_eq!(start_after_append(&log)?, 2);
+    clock.set(clock.timestamp() - 30 * DAY);
+    assert_eq!(start_after_append(&log)?, 2);
+    Ok(())
+}
+
 /// After each boot, the program runs once with the wrong time, and once with the right one.
 #[test]
 fn many_boots_in_1970_make_nothing_old() -> Result<()> {
