@@ -139,15 +139,6 @@ pub enum Cause {
         /// The directory of the backup.
         path: PathBuf,
     },
-    /// `ReadOnly`: a writer has to recover the partition before it can be read.
-    #[error(
-        "after a power cut, only the journal has the last records of this partition: open {path} \
-         for writing once, which puts them back"
-    )]
-    NeedsRecovery {
-        /// The directory of the broker.
-        path: PathBuf,
-    },
     /// `InvalidInput`: a broker of a cluster was opened without its cluster.
     #[error(
         "{path} belongs to a broker of a cluster: open it with `BrokerOptions::cluster`. To \
@@ -211,7 +202,6 @@ impl From<Cause> for Error {
             DamagedFile { .. } | DamagedSettings { .. } | UnfinishedBackup { .. } => {
                 ErrorKind::Corrupt
             }
-            NeedsRecovery { .. } => ErrorKind::ReadOnly,
             OnOtherBrokers { .. } => ErrorKind::Unavailable,
             GroupsOfCluster { .. } | NeedsClusterFeature { .. } | OldBroker { .. } => {
                 ErrorKind::Unsupported

@@ -474,7 +474,7 @@ impl Topic {
                 topic_id: inner.id,
                 id: id.clone(),
             };
-            inner.shared.replay_journal(&key, &directory)?;
+            let directory = inner.shared.replay_journal(&key, directory)?;
             let opened = Log::open(directory, id.clone(), self.options(), &inner.shared)?;
             if let Some(journal) = inner.shared.journal.get() {
                 journal.admit(&opened, key);

@@ -123,7 +123,6 @@ impl Broker {
     /// - `Unsupported`: the broker belongs to a cluster, and annals was built without that feature.
     /// - `Unavailable`, `OutcomeUnknown`: most brokers of the cluster do not respond. A broker that
     ///   is open for reading does not need them.
-    /// - `ReadOnly`: a power cut has left records in the journal. Open the broker for writing once.
     /// - `NoSpace`, `TooManyFiles`, `ReadOnly`, `Io`: a file cannot be read or written.
     /// - `Closed`: the broker was closed.
     #[doc(alias = "snapshot")]
@@ -140,11 +139,10 @@ impl Broker {
         let source = self.directory_for_backup()?;
         // Before the lock, which creates a file.
         ensure_empty_or_backup(&*directory)?;
-        // The backup copies only the files of the partitions.
-        self.ensure_journal_is_replayed()?;
+        let overlays = self.journal_overlays()?;
         let replicas = Replicas::find(self)?;
         let _lock = schedule::lock(&*directory, Maintenance::Background)?;
-        let mut backup = Backup::begin(source, replicas, directory)?;
+        let mut backup = Backup::begin(source, overlays, replicas, directory)?;
         let staged = retry(|| backup.stage()).and_then(|()| {
             backup
                 .replicas
@@ -159,8 +157,12 @@ impl Broker {
     }
 }
 
+/// The result of [`Broker::journal_overlays`].
+type Overlays = BTreeMap<(u128, u32), Arc<dyn Directory>>;
+
 struct Backup {
     source: Arc<dyn Directory>,
+    overlays: Arc<Overlays>,
     /// `None` if the broker works alone.
     replicas: Option<Replicas>,
     target: Arc<dyn Directory>,
@@ -179,8 +181,11 @@ struct SourceTopic {
 }
 
 impl SourceTopic {
-    fn partition(&self, number: u32) -> Result<Arc<dyn Directory>> {
-        self.directory.open_directory(&number.to_string())
+    fn partition(&self, number: u32, overlays: &Overlays) -> Result<Arc<dyn Directory>> {
+        match overlays.get(&(self.definition.id, number)) {
+            Some(overlay) => Ok(overlay.clone()),
+            None => self.directory.open_directory(&number.to_string()),
+        }
     }
 }
 
@@ -207,6 +212,7 @@ impl Backup {
     /// Looks at what the target has, and makes sure that it may be replaced.
     fn begin(
         source: Arc<dyn Directory>,
+        overlays: Overlays,
         replicas: Option<Replicas>,
         target: Arc<dyn Directory>,
     ) -> Result<Self> {
@@ -223,6 +229,7 @@ impl Backup {
         }
         let mut backup = Self {
             source,
+            overlays: Arc::new(overlays),
             replicas,
             target: target.clone(),
             was_finished: has(MANIFEST) && !has(UNFINISHED_BACKUP),
@@ -399,7 +406,7 @@ impl Backup {
 
     /// Stages a topic whose partitions may end at any moment, if there is a topic of this name.
     fn stage_alone(&mut self, name: &str) -> Result<()> {
-        let source = self.source.clone();
+        let (source, overlays) = (self.source.clone(), self.overlays.clone());
         retry(|| {
             let Some(topic) = find_topic(&*source, name)? else {
                 return Ok(());
@@ -407,7 +414,7 @@ impl Backup {
             let copies = &mut self.copy_of(name, &topic)?.partitions;
             for (number, copy) in (0..topic.definition.options.partitions).zip(copies) {
                 let staged = retry(|| {
-                    let directory = topic.partition(number)?;
+                    let directory = topic.partition(number, &overlays)?;
                     let state = copy.stage_complete(&directory)?;
                     let snapshot = Snapshot::take(&directory, |part| !copy.has(state, part))?;
                     copy.stage(&snapshot)
@@ -426,6 +433,7 @@ impl Backup {
         of_processes: &BTreeSet<String>,
         of_transactions: &BTreeSet<String>,
     ) -> Result<()> {
+        let overlays = self.overlays.clone();
         let names = &(of_processes | of_transactions);
         let mut topics = BTreeMap::new();
         let mut partitions = Vec::new();
@@ -436,7 +444,7 @@ impl Backup {
             let copies = &mut self.copy_of(name, &topic)?.partitions;
             for (number, copy) in (0..topic.definition.options.partitions).zip(copies) {
                 let id = TopicPartition::from((&**name, number));
-                let directory = topic.partition(number)?;
+                let directory = topic.partition(number, &overlays)?;
                 copy.stage_complete(&directory).map_err(|it| it.at(&id))?;
                 partitions.push((id, topic.definition.id, directory));
             }
@@ -525,7 +533,7 @@ impl Backup {
                 continue;
             };
             for number in 0..topic.definition.options.partitions {
-                let state = StateFile::read(topic.partition(number)?)?.get();
+                let state = StateFile::read(topic.partition(number, &self.overlays)?)?.get();
                 if state.has_producers {
                     topics.insert(name);
                     break;
@@ -540,7 +548,7 @@ impl Backup {
         let Some(topic) = find_topic(&*self.source, DEFINITIONS_TOPIC)? else {
             return Ok(processes);
         };
-        let snapshot = Snapshot::take(&topic.partition(0)?, |_| true)?;
+        let snapshot = Snapshot::take(&topic.partition(0, &self.overlays)?, |_| true)?;
         let mut definitions = BTreeMap::new();
         let id = (DEFINITIONS_TOPIC, 0).into();
         snapshot.read(&id, snapshot.start(), |_, record| {

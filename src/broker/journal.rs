@@ -7,6 +7,7 @@ use crate::health::Activity;
 use crate::log::journal::{Journal, JournalView, PartitionKey, Store};
 use crate::topic::{self, check_name, deletion};
 use crate::{ErrorKind, Result};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Broker {
@@ -55,20 +56,30 @@ impl Broker {
         Store::open(directory.clone(), &self.inner.shared, &find)
     }
 
-    /// Fails if a partition lacks records that only the journal has, or if that is unknown.
-    pub(crate) fn ensure_journal_is_replayed(&self) -> Result<()> {
+    /// The directories of the partitions that lack records which only the journal has, with these
+    /// records. The keys are the ids of the topics and the numbers of the partitions.
+    ///
+    /// # Errors
+    /// `Corrupt` if the journal is damaged, because records may be missing then.
+    pub(crate) fn journal_overlays(&self) -> Result<BTreeMap<(u128, u32), Arc<dyn Directory>>> {
         let (directory, shared) = (&self.inner.directory, &self.inner.shared);
         let view = shared.with_files(|| JournalView::read(directory.clone()))?;
         view.damage.clone().map_or(Ok(()), Err)?;
-        view.partitions().try_for_each(|key| {
-            let checked = shared.with_files(|| match find_partition(&**directory, key)? {
-                Some(partition) => view.ensure_replayed(key, &partition),
-                None => Ok(()),
+        let mut overlays = BTreeMap::new();
+        for key in view.partitions() {
+            let overlay = shared.with_files(|| {
+                let Some(real) = find_partition(&**directory, key)? else {
+                    return Ok(None);
+                };
+                let overlay = view.lay_over(key, real.clone())?;
+                Ok((!Arc::ptr_eq(&overlay, &real)).then_some(overlay))
             });
             // The topic is being deleted, or the caller finds out itself what is missing.
-            let checked = unless(ErrorKind::NotFound, checked);
-            checked.map(drop).map_err(|error| error.at(&key.id))
-        })
+            let overlay = unless(ErrorKind::NotFound, overlay).map_err(|it| it.at(&key.id))?;
+            let id = (key.topic_id, key.id.partition);
+            overlays.extend(overlay.flatten().map(|overlay| (id, overlay)));
+        }
+        Ok(overlays)
     }
 
     /// Removes the journal after the partitions were closed, which has had the result `closed`. It

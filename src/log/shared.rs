@@ -180,17 +180,17 @@ impl Shared {
         }
     }
 
-    /// Makes sure that the `directory` of a partition has what the journal has for it. This comes
+    /// Returns the `directory` of a partition with all that the journal has for it. This comes
     /// before the log is opened.
     pub(crate) fn replay_journal(
         &self,
         key: &PartitionKey,
-        directory: &Arc<dyn Directory>,
-    ) -> Result<()> {
+        directory: Arc<dyn Directory>,
+    ) -> Result<Arc<dyn Directory>> {
         match (self.journal.get(), self.journal_view.get()) {
-            (Some(journal), _) => journal.store.replay(key, directory),
-            (_, Some(view)) => view.ensure_replayed(key, directory),
-            _ => Ok(()),
+            (Some(journal), _) => journal.store.replay(key, &directory).map(|()| directory),
+            (_, Some(view)) => view.lay_over(key, directory),
+            _ => Ok(directory),
         }
     }
 

@@ -166,8 +166,7 @@ impl Partition {
     ///
     /// # Errors
     /// `NotFound` if there is no such directory, `InvalidInput` if it is a broker or a topic.
-    /// `Unsupported` if another version of annals has written the files. `ReadOnly` if a power cut
-    /// has left its last records in the journal of its broker: open the broker for writing once.
+    /// `Unsupported` if another version of annals has written the files.
     pub fn open_read_only(path: impl AsRef<Path>) -> Result<Self> {
         Self::options().open_read_only(path)
     }
@@ -860,8 +859,7 @@ impl Partition {
     /// - `AlreadyExists`: there are files in the directory `to`. It must be new or empty.
     /// - `Locked`: another process or another handle has one of them open for writing.
     /// - `NotFound`: there is no directory `from`.
-    /// - `ReadOnly`: a power cut has left its last records in the journal of its broker.
-    /// - `Corrupt`: that journal is damaged. The message says what to do.
+    /// - `Corrupt`: the journal of its broker is damaged. The message says what to do.
     /// - `Io`, `NoSpace`: the copy is not complete, and cannot be opened.
     pub fn repair(from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<Vec<Range<u64>>> {
         Self::repair_with_progress(from, to, |_| {})
@@ -878,8 +876,8 @@ impl Partition {
         to: impl AsRef<Path>,
         mut progress: impl FnMut(u64),
     ) -> Result<Vec<Range<u64>>> {
-        let source: Arc<dyn Directory> = Arc::new(RealDirectory::open(&from)?);
-        if let Some(damage) = options::ensure_journal_is_replayed(from.as_ref(), &source)? {
+        let (source, damage) = options::open_with_journal(from.as_ref())?;
+        if let Some(damage) = damage {
             // The copy could lack records that are not among the lost offsets.
             return Err(damage);
         }

@@ -193,8 +193,7 @@ impl PartitionOptions {
     /// # Errors
     /// As for [`Partition::open_read_only`].
     pub fn open_read_only(self, path: impl AsRef<Path>) -> Result<Partition> {
-        let directory: Arc<dyn Directory> = Arc::new(RealDirectory::open(&path)?);
-        let damage = ensure_journal_is_replayed(path.as_ref(), &directory)?;
+        let (directory, damage) = open_with_journal(path.as_ref())?;
         let partition = self.open_with(directory, None)?;
         // The records in the partition's own files can still be read.
         if let Some(damage) = damage {
@@ -223,24 +222,22 @@ impl PartitionOptions {
     }
 }
 
-/// Fails if `path` is a partition of a broker, and lacks records that only the journal has.
+/// Opens the directory of a partition for reading, with the records that only the journal of its
+/// broker has.
 ///
-/// Returns the damage of the journal, if there is any. It may hide further records.
-pub(super) fn ensure_journal_is_replayed(
-    path: &Path,
-    directory: &Arc<dyn Directory>,
-) -> Result<Option<Error>> {
+/// Also returns the damage of the journal, if there is any. It may hide further records.
+pub(super) fn open_with_journal(path: &Path) -> Result<(Arc<dyn Directory>, Option<Error>)> {
+    let directory = Arc::new(RealDirectory::open(path)?);
     // The topic may be a link, so the broker is first looked for above the path as it was given.
     let paths = [std::path::absolute(path), path.canonicalize()];
     for (broker, key) in paths.iter().flatten().filter_map(|path| find_broker(path)) {
         let names = broker.names().unwrap_or_default();
         if names.iter().any(|name| FileName::parse(name).is_some()) {
             let view = JournalView::read(Arc::new(broker))?;
-            view.ensure_replayed(&key, directory)?;
-            return Ok(view.damage);
+            return Ok((view.lay_over(&key, directory)?, view.damage));
         }
     }
-    Ok(None)
+    Ok((directory, None))
 }
 
 /// The directory of the broker, if `path` is a partition of a topic.

@@ -746,7 +746,9 @@ fn a_journal_that_a_power_cut_has_left() -> annals::Result<()> {
     }
     drop(orders);
     fs::remove_file(data.join("orders/0/new-1"))?;
-    refused("not-recovered", run(&data, "consume orders"));
+    let consumed = run(&data, "consume orders --partition 0").ok();
+    assert_eq!(consumed, "first\nsecond\n");
+    run(&data, "verify").ok();
 
     let names = crate::support::journal_files(&annals::disk::RealDirectory::open(&data)?);
     let journal = data.join(&names[0]);

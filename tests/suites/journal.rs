@@ -2,13 +2,14 @@
 
 use crate::support::{TempDir, has_journal, journal_files, repeat, size};
 use crate::{clock, read};
-use annals::disk::{Fault, Operation, SimDisk};
+use annals::disk::{Directory, Fault, Operation, SimDisk};
 use annals::streams::Output;
 use annals::{
     Activity, Broker, BrokerOptions, Clock, Compaction, Durability, ErrorKind, Maintenance,
     Partition, Record, RecordRef, Result, Retention, Timestamp, Topic, TopicOptions,
 };
 use fastrand::Rng;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -598,31 +599,68 @@ fn a_broker_that_founds_a_cluster_after_a_power_cut_keeps_its_records() -> Resul
     broker.close()
 }
 
-/// Only a writer can replay the journal. Until then, nothing takes a partition for complete.
+/// Copies all files of a simulated disk to the real one.
+fn export(directory: &dyn Directory, path: &Path) -> Result<()> {
+    std::fs::create_dir_all(path)?;
+    for name in directory.names()? {
+        if let Ok(inner) = directory.open_directory(&name) {
+            export(&*inner, &path.join(name))?;
+            continue;
+        }
+        let file = directory.open_read_only(&name)?;
+        let mut bytes = vec![0; file.len()? as usize];
+        file.read_at(&mut bytes, 0)?;
+        std::fs::write(path.join(name), bytes)?;
+    }
+    Ok(())
+}
+
+/// A power cut can take the name of a segment, its last bytes, or only the mark of their sync.
 #[test]
-fn readers_and_backups_do_not_silently_miss_records() -> Result<()> {
+fn a_read_only_broker_has_all_records_after_a_power_cut_and_follows_the_next_writer() -> Result<()>
+{
+    for seed in 0..20 {
+        let (disk, directory) = (SimDisk::new(seed), TempDir::new());
+        let broker = options(&clock()).open_in(disk.root())?;
+        let topic = broker.create_topic("t", TopicOptions::new().partitions(2))?;
+        // This partition has synced its own file once.
+        topic.partition(0)?.append([Record::new("a")]).wait()?;
+        for _ in 0..5 {
+            flush_all(&broker, &topic, [1; 400])?;
+        }
+        let data = directory.join("data");
+        export(&*disk.after_power_cut().root(), &data)?;
+        let viewer = Broker::open_read_only(&data)?;
+        assert_eq!(record_counts(&viewer)?, [6, 5], "seed {seed}");
+
+        let broker = options(&clock()).open(&data)?;
+        let topic = broker.topic("t")?;
+        topic.partition(0)?.truncate(2)?;
+        flush_all(&broker, &topic, "b")?;
+        assert_eq!(record_counts(&viewer)?, [3, 6], "seed {seed}");
+        broker.close()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn readers_backups_and_repairs_have_what_is_only_in_the_journal() -> Result<()> {
     let bench = Bench::new(2)?;
     flush_all(&bench.broker, &bench.topic, "a")?;
     let (disk, directory) = (with_journal_alone(&bench.disk, 2)?, TempDir::new());
     let (data, partition) = (directory.join("data"), directory.join("data/t/0"));
-    std::fs::create_dir_all(&partition)?;
-    std::fs::create_dir_all(data.join("t/1"))?;
-    for (path, _) in disk.files() {
-        std::fs::write(data.join(&path[1..]), read_file(&disk, &path)?)?;
-    }
+    export(&*disk.root(), &data)?;
     let viewer = Broker::open_read_only(&data)?;
-    for error in [
-        record_counts(&viewer).unwrap_err(),
-        viewer.backup(directory.join("backup")).unwrap_err(),
-        Partition::open_read_only(&partition).unwrap_err(),
-        Partition::repair(&partition, directory.join("repaired")).unwrap_err(),
-    ] {
-        let says_what_to_do = error.to_string().contains("for writing once");
-        assert!(
-            error.kind() == ErrorKind::ReadOnly && says_what_to_do,
-            "{error}"
-        );
-    }
+    assert_eq!(record_counts(&viewer)?, [1, 1]);
+    let backup = SimDisk::new(2);
+    viewer.backup_in(backup.root())?;
+    assert_eq!(counts_after_restart(&backup)?, [1, 1]);
+    let alone = Partition::open_read_only(&partition)?;
+    assert_eq!((alone.durable_offset(), alone.verify()?), (1, vec![]));
+    let repaired = directory.join("repaired");
+    assert_eq!(Partition::repair(&partition, &repaired)?, []);
+    assert_eq!(Partition::open_read_only(&repaired)?.log_end_offset(), 1);
+    assert_eq!(std::fs::read_dir(&partition)?.count(), 0);
 
     // Beside a writer, the files have all that the journal has.
     let broker = Broker::open(&data)?;

@@ -130,7 +130,6 @@ pub const READ_ONLY: Advice = Advice(
     1,
     "run it as the owner of the files, or check how the file system is mounted",
 );
-pub const NOT_RECOVERED: Advice = Advice(1, "start the service, or run `annals recover`");
 pub const UNSUPPORTED: Advice = Advice(1, "use the version of annals that wrote the data");
 pub const DISK: Advice = Advice(1, "check the device and its file system, then run it again");
 pub const INPUT: Advice = Advice(
@@ -326,7 +325,6 @@ fn harm(error: &annals::Error) -> String {
 pub fn advice_for_cause(error: &annals::Error) -> Option<Advice> {
     Some(match error.cause()? {
         Cause::UnfinishedBackup { .. } => UNFINISHED_BACKUP,
-        Cause::NeedsRecovery { .. } => NOT_RECOVERED,
         Cause::OpenedWithoutCluster { .. }
         | Cause::OnOtherBrokers { .. }
         | Cause::GroupsOfCluster { .. } => OF_CLUSTER,

@@ -16,8 +16,10 @@
 //! | writing and removing the files, and which logs need them | `store.rs` |
 //! | the format | `file.rs` |
 //! | putting the bytes back after a crash | `replay.rs` |
+//! | doing that in memory, in a process that only reads | `overlay.rs` |
 
 pub(crate) mod file;
+mod overlay;
 mod replay;
 mod store;
 

@@ -5,24 +5,27 @@
 //! truncated since, or if its segment is complete or deleted. Each of these needs a sync first.
 
 use super::file::{self, Entry, FileName, PartitionKey, Place};
+use super::overlay::Overlay;
 use crate::disk::Directory;
 use crate::error::unless;
 use crate::log::state::StateFile;
 use crate::record::Timestamp;
 use crate::segment::{Name, Segment};
-use crate::{Cause, Error, ErrorKind, Result};
+use crate::{Error, ErrorKind, Result};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 /// What the journal has for one partition.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Replay {
     /// By the count of truncations and the salt.
     segments: BTreeMap<(u64, u64), SegmentWrites>,
 }
 
 /// What the journal has for one segment.
+#[derive(Clone)]
 struct SegmentWrites {
     /// The place of the entry that ends last.
     last: Place,
@@ -70,7 +73,8 @@ impl Replay {
         })
     }
 
-    /// Whether the files in `directory` have all batches of the entries.
+    /// Whether the files in `directory` have all batches of the entries, and say that they are
+    /// durable.
     fn is_done(&self, directory: &Arc<dyn Directory>) -> Result<bool> {
         let state = StateFile::read(directory.clone())?;
         for segment in self.segments.values() {
@@ -168,17 +172,21 @@ impl SegmentWrites {
                 return Ok(false);
             }
         }
-        Ok(true)
+        // Without the mark, a follower would take the batches for not durable.
+        Ok(state.synced_to() >= self.last.mark.next_offset)
     }
 }
 
 /// What the journal had when a process that only reads has looked at it.
 ///
-/// Such a process cannot replay the journal. That only matters after a power cut: otherwise the
-/// page cache has all that the journal has.
+/// Such a process replays the journal in memory. That is only needed after a power cut: otherwise
+/// the page cache has all that the journal has.
 pub(crate) struct JournalView {
     directory: Arc<dyn Directory>,
+    /// The entries without their bytes.
     partitions: BTreeMap<PartitionKey, Replay>,
+    /// The entries with their bytes, once a partition has needed them.
+    with_bytes: Mutex<Option<BTreeMap<PartitionKey, Replay>>>,
     files: Vec<FileName>,
     /// The first damage in the journal itself.
     pub(crate) damage: Option<Error>,
@@ -210,6 +218,7 @@ impl JournalView {
         Ok(Self {
             directory,
             partitions,
+            with_bytes: Mutex::default(),
             files,
             damage,
         })
@@ -220,27 +229,65 @@ impl JournalView {
         self.partitions.keys()
     }
 
-    /// Fails if the `directory` of a partition lacks records that only the journal has.
-    pub(crate) fn ensure_replayed(
+    /// The `directory` of a partition as it would be after a replay. No file is changed.
+    pub(crate) fn lay_over(
         &self,
         key: &PartitionKey,
-        directory: &Arc<dyn Directory>,
-    ) -> Result<()> {
-        let Some(replay) = self.partitions.get(key) else {
-            return Ok(());
+        directory: Arc<dyn Directory>,
+    ) -> Result<Arc<dyn Directory>> {
+        let Some(places) = self.partitions.get(key) else {
+            return Ok(directory);
         };
+        let old_state = StateFile::read(directory.clone())?;
         // The writer may rename or truncate the segment during a check.
-        if replay.is_done(directory)? || replay.is_done(directory)? {
-            return Ok(());
+        if places.is_done(&directory)? || places.is_done(&directory)? {
+            return Ok(directory);
         }
-        // If a writer has replayed and removed the files meanwhile, the segment is damaged.
-        let present = FileName::list(&*self.directory)?;
-        if !self.files.iter().any(|name| present.contains(name)) {
-            return Ok(());
+        let mut with_bytes = self.with_bytes.lock();
+        if with_bytes.is_none() {
+            *with_bytes = Some(self.read_bytes()?);
         }
-        let path = self.directory.path().to_owned();
-        Err(Cause::NeedsRecovery { path }.into())
+        let replay = with_bytes.as_ref().and_then(|all| all.get(key));
+        // If a writer has replayed and removed the files meanwhile, the segment may be damaged.
+        let (Some(replay), true) = (replay, has_any(&*self.directory, &self.files)?) else {
+            return Ok(directory);
+        };
+        let overlay = Overlay::new(directory.clone());
+        // Only a writer cares about the time in a mark.
+        replay.run(&(overlay.clone() as _), Timestamp::now())?;
+
+        let (places, broker, files) = (places.clone(), self.directory.clone(), self.files.clone());
+        overlay.remove_when(move || {
+            // A writer changes the file `state` before it removes or replaces any bytes.
+            let has_writer = !StateFile::read(directory.clone())?.is_like(&old_state);
+            Ok(has_writer && (!has_any(&*broker, &files)? || places.is_done(&directory)?))
+        });
+        Ok(overlay)
     }
+
+    fn read_bytes(&self) -> Result<BTreeMap<PartitionKey, Replay>> {
+        let mut partitions = BTreeMap::<_, Replay>::new();
+        for &name in &self.files {
+            let mut add = |entry: Entry<'_>| {
+                partitions.entry(entry.key.clone()).or_default().add(&entry);
+            };
+            unless(
+                ErrorKind::NotFound,
+                file::read(&*self.directory, name, &mut add),
+            )?;
+            // A writer may not have synced its last group yet. Some systems refuse this call to a
+            // reader, for example on a read-only disk, where nothing is left to sync.
+            let file = self.directory.open_read_only(&name.to_string());
+            let _ = file.and_then(|file| file.sync());
+        }
+        Ok(partitions)
+    }
+}
+
+/// Whether the `directory` of a broker still has one of these journal files.
+fn has_any(directory: &dyn Directory, files: &[FileName]) -> Result<bool> {
+    let present = FileName::list(directory)?;
+    Ok(files.iter().any(|name| present.contains(name)))
 }
 
 /// The error for a journal file with a damaged group.
