@@ -328,7 +328,8 @@ impl BrokerOptions {
     ///
     /// # Errors
     /// As for [`Broker::open_read_only`].
-    pub fn open_read_only(self, path: impl AsRef<Path>) -> Result<Broker> {
+    pub fn open_read_only(mut self, path: impl AsRef<Path>) -> Result<Broker> {
+        self.shared.lacks_writer = crate::disk::is_unlocked(path.as_ref());
         self.open_read_only_in(Arc::new(RealDirectory::open(path)?))
     }
 

@@ -13,8 +13,8 @@ mod real;
 pub(crate) mod sim;
 mod window;
 
-pub(crate) use real::open_files_limit;
 pub use real::{RealDirectory, WriteMode};
+pub(crate) use real::{is_unlocked, open_files_limit};
 #[cfg(feature = "sim")]
 pub use sim::{Fault, Operation, SimDisk};
 pub(crate) use window::{LARGE_PAGE, Reservation, SMALL_PAGE, Window};

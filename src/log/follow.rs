@@ -9,9 +9,10 @@
 
 use crate::disk::File;
 use crate::error::unless;
+use crate::health::Activity;
 use crate::log::budget::Blocked;
 use crate::log::recovery::Plan;
-use crate::log::state::{State, StateFile};
+use crate::log::state::{self, State, StateFile};
 use crate::log::upkeep::UpkeepGuard;
 use crate::log::write::Writer;
 use crate::log::{Log, Shared, producer_state};
@@ -82,7 +83,15 @@ impl Log {
     /// Finds the records in the files. The writer also repairs what a crash has left.
     pub(super) fn load_at_open(&self) -> Result<()> {
         match self.follower() {
-            Some(_) => self.refresh(),
+            Some(follower) => {
+                self.refresh()?;
+                if self.shared.lacks_writer
+                    && let Err(error) = follower.sync_found_records(self)
+                {
+                    self.health.failed_once(Activity::Open, &error);
+                }
+                Ok(())
+            }
             None => self.recover_at_open(),
         }
     }
@@ -185,7 +194,7 @@ impl Log {
     }
 }
 
-/// Durability. A follower cannot sync, so it waits until the writer has.
+/// Durability. A follower waits until the writer has synced.
 impl Log {
     /// Blocks until the records before `end` are durable, if this process can bring that about.
     pub(super) fn sync_for_reader(&self, end: u64) -> Result<()> {
@@ -268,9 +277,36 @@ impl Log {
 struct Follower {
     /// Tells whether the directory still belongs to the same topic.
     is_same_topic: OnceLock<IsSameTopic>,
+    /// The count of truncations, and the end of the records that this process has synced.
+    synced: OnceLock<(u64, u64)>,
 }
 
 impl Follower {
+    /// Makes the records durable that a writer has left without the mark of a sync.
+    ///
+    /// A power cut often takes the last marks. The records were acknowledged all the same, and
+    /// readers would not see them until the next writer comes. After a kill, they need the sync.
+    fn sync_found_records(&self, log: &Log) -> Result<()> {
+        let upkeep = log.lock_upkeep();
+        let end = log.bounds.end();
+        if log.bounds.durable() >= end {
+            return Ok(());
+        }
+        let mut names = vec![state::NAME.to_owned()];
+        names.extend((log.writer.lock().tails().iter()).map(|tail| tail.name().to_string()));
+        for name in names {
+            // A writer that has started meanwhile renames a segment when it has synced it.
+            let file = unless(ErrorKind::NotFound, log.directory.open_read_only(&name))?;
+            // A read-only file system has nothing to sync.
+            unless(ErrorKind::ReadOnly, file.map_or(Ok(()), |file| file.sync()))?;
+        }
+        unless(ErrorKind::ReadOnly, log.directory.sync())?;
+        self.synced
+            .get_or_init(|| (upkeep.state.get().truncations, end));
+        log.bounds.advance_durable(end);
+        Ok(())
+    }
+
     /// Fails if the writer has deleted the topic. Files that were opened before this call may then
     /// belong to a new topic with the same name.
     fn ensure_same_topic(&self, log: &Log) -> Result<()> {
@@ -344,6 +380,11 @@ impl Follower {
             self.ensure_same_topic(log)
                 .inspect_err(|_| writer.close(&log.shared))?;
             log.segments.restore_facts(facts);
+            if let Some(&(truncations, end)) = self.synced.get()
+                && truncations == new.truncations
+            {
+                log.bounds.advance_durable(end.min(log.bounds.end()));
+            }
             // What looks like damage may be a truncation or a rename that is going on right now.
             let is_confirmed = std::mem::replace(&mut has_seen_damage, true)
                 && StateFile::read(log.directory.clone())?.is_like(&upkeep.state);

@@ -41,6 +41,8 @@ pub(crate) struct SharedOptions {
     pub(crate) clock: Option<Clock>,
     pub(crate) seed: Option<u64>,
     pub(crate) cleanup: Cleanup,
+    /// This process only reads, and has found no process that writes.
+    pub(crate) lacks_writer: bool,
 }
 
 /// Who decides that old records and tombstones are removed.
@@ -98,6 +100,8 @@ pub(crate) struct Shared {
     pub(crate) timer: Arc<Schedule>,
     pub(crate) limits: Limits,
     pub(crate) cleanup: Cleanup,
+    /// See [`SharedOptions::lacks_writer`].
+    pub(super) lacks_writer: bool,
     pub(crate) random: Mutex<Rng>,
     logs: Mutex<Vec<Weak<Log>>>,
     /// The files that readers keep open from one call to the next.
@@ -144,6 +148,7 @@ impl Shared {
             timer,
             limits,
             cleanup: options.cleanup,
+            lacks_writer: options.lacks_writer,
             random: Mutex::new(options.seed.map_or_else(Rng::new, Rng::with_seed)),
             logs: Mutex::default(),
             cursors: Mutex::default(),

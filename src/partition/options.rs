@@ -192,7 +192,10 @@ impl PartitionOptions {
     ///
     /// # Errors
     /// As for [`Partition::open_read_only`].
-    pub fn open_read_only(self, path: impl AsRef<Path>) -> Result<Partition> {
+    pub fn open_read_only(mut self, path: impl AsRef<Path>) -> Result<Partition> {
+        // The writer of a topic's partition locks the directory of its broker.
+        let places = [path.as_ref(), &path.as_ref().join("../..")];
+        self.shared.lacks_writer = places.into_iter().all(crate::disk::is_unlocked);
         let (directory, damage) = open_with_journal(path.as_ref())?;
         let partition = self.open_with(directory, None)?;
         // The records in the partition's own files can still be read.

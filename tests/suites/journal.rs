@@ -643,6 +643,24 @@ fn a_read_only_broker_has_all_records_after_a_power_cut_and_follows_the_next_wri
     Ok(())
 }
 
+/// A partition that syncs alone has no entry in the journal that could restore its mark.
+#[cfg(target_os = "linux")]
+#[test]
+fn a_read_only_broker_has_the_records_whose_mark_a_power_cut_has_taken() -> Result<()> {
+    for seed in 0..20 {
+        let (disk, directory) = (SimDisk::new(seed), TempDir::new());
+        let broker = options(&clock()).open_in(disk.root())?;
+        let topic = broker.create_topic("t", TopicOptions::new())?;
+        for _ in 0..5 {
+            flush_all(&broker, &topic, "a")?;
+        }
+        export(&*disk.after_power_cut().root(), &directory)?;
+        let viewer = Broker::open_read_only(&*directory)?;
+        assert_eq!(record_counts(&viewer)?, [5], "seed {seed}");
+    }
+    Ok(())
+}
+
 #[test]
 fn readers_backups_and_repairs_have_what_is_only_in_the_journal() -> Result<()> {
     let bench = Bench::new(2)?;
