@@ -167,3 +167,42 @@ also_connected! {
     a_bad_value_in_a_table_is_an_error_of_its_key_alone,
     a_poll_can_be_consumed_by_value,
 }
+
+#[test]
+fn json_returns_each_number_as_it_was_sent() -> annals::Result<()> {
+    let broker = annals::Broker::options().open_in_memory()?;
+    let topic = broker.create_topic("readings", annals::TopicOptions::new())?;
+    let readings = topic.typed::<(f64, Option<f32>)>();
+    let numbers = (1..=2000).map(|number| f64::from(number) / 7.0 * 1.19);
+    let sent: Vec<_> = numbers
+        .map(|it| (it, (it < 9.0).then_some(it as f32)))
+        .collect();
+    let records = sent.iter().map(|reading| readings.encode(reading).unwrap());
+    topic.partition(0)?.append(records).wait()?;
+    for (record, reading) in read_all(&topic).iter().zip(sent) {
+        assert_eq!(readings.decode(&record.to_ref())?, reading);
+    }
+    Ok(())
+}
+
+#[test]
+fn json_refuses_what_it_could_not_read_back() -> annals::Result<()> {
+    let is_refused = |record: annals::Result<RecordBuf>| {
+        record.is_err_and(|error| error.kind() == annals::ErrorKind::InvalidInput)
+    };
+    let broker = annals::Broker::options().open_in_memory()?;
+    let topic = broker.create_topic("readings", annals::TopicOptions::new())?;
+    for number in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY] {
+        assert!(is_refused(topic.typed().encode(&number)));
+        assert!(is_refused(topic.typed().encode(&vec![None, Some(number)])));
+        let map = std::collections::BTreeMap::from([("key", Ok::<_, ()>((1, number as f32)))]);
+        assert!(is_refused(RecordBuf::json(&map)));
+    }
+    let mut nested = serde_json::Value::Null;
+    for _ in 0..130 {
+        nested = serde_json::Value::Array(vec![nested]);
+        let is_readable = serde_json::from_str::<serde_json::Value>(&nested.to_string()).is_ok();
+        assert_eq!(is_refused(RecordBuf::json(&nested)), !is_readable);
+    }
+    Ok(())
+}

@@ -1,5 +1,7 @@
 //! Typed events: how a value of the program's own type becomes a record, and back.
 
+mod json;
+
 use crate::error::BoxError;
 use crate::record::{OwnedRecord, RecordBuf, RecordRef};
 use crate::topic::Topic;
@@ -147,6 +149,9 @@ pub trait Format<T>: Send + Sync {
 
 /// The default [`Format`]: JSON, for every type that implements serde's traits.
 ///
+/// Each number comes back as it was sent. JSON has no NaN and no infinity, so an event with one is
+/// refused. So is one that is nested too deeply to be decoded.
+///
 /// A tombstone decodes as `null`. So the events of a topic with tombstones are `Option`s:
 ///
 #[doc = example!(topic)]
@@ -161,7 +166,7 @@ pub struct Json;
 
 impl<T: Serialize + DeserializeOwned> Format<T> for Json {
     fn encode(&self, event: &T) -> Result<Vec<u8>, BoxError> {
-        Ok(serde_json::to_vec(event)?)
+        Ok(json::encode(event)?)
     }
 
     fn decode(&self, value: &[u8]) -> Result<T, BoxError> {
@@ -183,9 +188,10 @@ impl RecordBuf {
     /// For other formats, see [`TypedTopic::encode`].
     ///
     /// # Errors
-    /// `InvalidInput` if JSON cannot represent the event, for example a map whose keys are lists.
+    /// `InvalidInput` if JSON cannot represent the event, for example NaN, or a map whose keys are
+    /// lists.
     pub fn json<T: Serialize + ?Sized>(event: &T) -> Result<Self> {
-        Self::encoded::<T>(serde_json::to_vec(event).map_err(Into::into))
+        Self::encoded::<T>(json::encode(event).map_err(Into::into))
     }
 
     /// A record whose value is `event` in `format`.
