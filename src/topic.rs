@@ -25,7 +25,7 @@ use crate::disk::Directory;
 use crate::error::{Reason, unless};
 use crate::health::Activity;
 use crate::log::journal::PartitionKey;
-use crate::log::{Cleanup, Log, Shared, belongs_to_annals, follow, is_internal_name};
+use crate::log::{Cleanup, Log, Shared, belongs_to_annals, follow, is_internal_name, state};
 use crate::partition::{Partition, Route};
 use crate::record::TopicPartition;
 use crate::replication::ShardMap;
@@ -173,15 +173,18 @@ impl Topic {
         Ok(Self::new(name, definition, directory, shared))
     }
 
-    /// Stands in for a topic whose settings file is damaged, so that it can be deleted. `None`: the
-    /// directory has no such file, and may belong to somebody else.
+    /// Stands in for a topic whose settings file is damaged or missing, so that it can be deleted.
+    /// `None`: the directory has no such file, and has files that belong to no topic.
     pub(crate) fn damaged(
         parent: &dyn Directory,
         name: &str,
         shared: &Arc<Shared>,
     ) -> Option<Self> {
         let directory = parent.open_directory(name).ok()?;
-        directory.open_read_only(FILE).ok()?;
+        let names = deletion::contents(&*directory).ok()?;
+        if !names.iter().any(|name| name == FILE) && !has_only_partitions(&*directory, &names) {
+            return None;
+        }
         let definition = TopicDefinition::new(UNKNOWN_ID, TopicOptions::new());
         Some(Self::new(name, definition, directory, shared))
     }
@@ -703,15 +706,33 @@ pub(crate) fn read(
     // topic and created it again. That is no damage.
     let lacks_file = |names: Vec<String>| {
         let has = |file: &str| names.iter().any(|name| name == file);
-        has("0") && !has(FILE) && !has(deletion::DELETED_FILE)
+        !has(FILE)
+            && !has(deletion::DELETED_FILE)
+            && (has("0") || has_only_partitions(&*directory, &names))
     };
     let definition = match read_file(&*directory) {
-        Err(error) if error.kind() == ErrorKind::NotFound && lacks_file(directory.names()?) => {
+        Err(error)
+            if error.kind() == ErrorKind::NotFound
+                && lacks_file(deletion::contents(&*directory)?) =>
+        {
             return Err(damaged_settings(&*directory));
         }
         settings => settings?,
     };
     Ok((directory, definition))
+}
+
+/// Whether `names` are the directories of partitions, and nothing that annals has not written.
+fn has_only_partitions(directory: &dyn Directory, names: &[String]) -> bool {
+    let is_partition = |name: &String| {
+        let files = directory.open_directory(name).and_then(|it| it.names());
+        // Each partition that ever had a record has the file `state`.
+        let is_log =
+            |files: Vec<String>| files.is_empty() || files.iter().any(|it| it == state::NAME);
+        name.parse::<u32>().is_ok() && files.is_ok_and(is_log)
+    };
+    let mut others = names.iter().filter(|name| *name != NEW_FILE).peekable();
+    others.peek().is_some() && others.all(is_partition)
 }
 
 fn read_file(directory: &dyn Directory) -> Result<TopicDefinition> {

@@ -34,7 +34,11 @@ pub(super) fn begin(parent: &dyn Directory, name: &str, directory: &dyn Director
     if unless(ErrorKind::NoSpace, note)?.is_some() {
         parent.sync()?;
     }
-    directory.rename(FILE, DELETED_FILE)
+    match unless(ErrorKind::NotFound, directory.rename(FILE, DELETED_FILE))? {
+        Some(()) => Ok(()),
+        // The topic is damaged: it has lost its settings.
+        None => directory.create(DELETED_FILE).map(drop),
+    }
 }
 
 /// Removes what is left of a deleted topic of this name. A topic that exists is not touched.

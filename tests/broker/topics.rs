@@ -611,3 +611,43 @@ also_connected! {
     a_deleted_topic_gives_clear_errors,
     threads_that_create_and_delete_one_topic_agree,
 }
+
+#[test]
+fn a_topic_can_be_deleted_whichever_of_its_parts_is_missing() -> Result<()> {
+    for missing in [&["topic"][..], &["0"], &["1"], &["topic", "0"]] {
+        let disk = SimDisk::new(1);
+        let broker = open_with(&disk, &clock())?;
+        let topic = broker.create_topic("scratch", TopicOptions::new().partitions(2))?;
+        topic.partition(0)?.append([Record::new("a")]).wait()?;
+        broker.close()?;
+        let directory = disk.root().open_directory("scratch")?;
+        for name in missing {
+            directory
+                .remove(name)
+                .or_else(|_| directory.remove_directory(name))?;
+        }
+
+        let broker = open_with(&disk, &clock())?;
+        broker.force_delete_topic("scratch")?;
+        assert!(broker.topics()?.is_empty(), "{missing:?}");
+        broker.backup_in(SimDisk::new(2).root())?;
+        let topic = broker.create_topic("scratch", TopicOptions::new())?;
+        assert_eq!(topic.partition(0)?.log_end_offset(), 0);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_directory_with_foreign_files_is_not_deleted_as_a_damaged_topic() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let broker = open_with(&disk, &clock())?;
+    let photos = disk.root().create_directory("photos")?;
+    photos.create_directory("0")?;
+    photos.create("cat.jpg")?;
+    assert!(broker.force_delete_topic("photos").is_err());
+    let years = disk.root().create_directory("years")?;
+    years.create_directory("2026")?.create("taxes.pdf")?;
+    assert!(broker.force_delete_topic("years").is_err());
+    assert_eq!((photos.names()?.len(), years.names()?.len()), (2, 1));
+    Ok(())
+}
