@@ -26,7 +26,7 @@ use crate::broker::{Broker, CLUSTER_DIRECTORY, TRANSACTIONS_TOPIC, UNFINISHED_BA
 use crate::disk::{Directory, RealDirectory};
 use crate::error::unless;
 use crate::group::OFFSETS_TOPIC;
-use crate::log::journal::FileName;
+use crate::log::journal::{self, FileName, PartitionKey};
 use crate::log::state::StateFile;
 use crate::record::TopicPartition;
 
@@ -89,7 +89,8 @@ impl Broker {
     /// since is deleted there, too. The earlier backup stays usable until everything is copied. If
     /// the last step, which puts the new files in place, is interrupted, the directory cannot be
     /// opened until a later call has succeeded. To always have a backup, take turns with two
-    /// directories.
+    /// directories. A backup may be opened for a trial. What that recovers, deletes or compacts is
+    /// undone by the next backup.
     ///
     /// In a cluster, this copies the partitions of which this broker has a replica, and the offsets of
     /// all groups. `Cluster::detach` restores such a backup. If the broker is only open for reading,
@@ -218,15 +219,6 @@ impl Backup {
     ) -> Result<Self> {
         let names = target.names()?;
         let has = |file: &str| names.iter().any(|name| name == file);
-        if names.iter().any(|name| FileName::parse(name).is_some()) {
-            // Its entries would later be written over the batches of the new backup.
-            bail!(
-                AlreadyExists,
-                "{} was written to since the last backup, and its journal has records that a new \
-                 backup would delete. Remove the directory, or choose another one",
-                target.path().display()
-            );
-        }
         let mut backup = Self {
             source,
             overlays: Arc::new(overlays),
@@ -254,12 +246,44 @@ impl Backup {
                     .insert((name.clone(), topic.definition.id), copy);
             }
         }
+        backup.ensure_journal_adds_nothing()?;
         if backup.was_finished {
             backup.ensure_replaceable()?;
         } else {
             backup.mark_unfinished()?;
         }
+        // An unfinished backup may have no manifest.
+        let ends = backup.read_manifest().unwrap_or_default();
+        for ((name, _), copy) in &mut backup.copies {
+            let ends = ends.get(name).into_iter().flatten();
+            for (partition, end) in copy.partitions.iter_mut().zip(ends) {
+                partition.distrust_at(*end);
+            }
+        }
         Ok(backup)
+    }
+
+    /// Fails if the target was opened, and has records that only its journal shows.
+    fn ensure_journal_adds_nothing(&self) -> Result<()> {
+        for name in FileName::list(&*self.target)? {
+            let mut is_in_files = true;
+            let damage = journal::file::read(&*self.target, name, &mut |entry| {
+                let PartitionKey { topic_id, id } = entry.key;
+                let copy = self.copies.get(&(id.topic.to_string(), topic_id));
+                let copy = copy.and_then(|copy| copy.partitions.get(id.partition as usize));
+                is_in_files &= copy.is_some_and(|it| entry.place.mark.next_offset <= it.old_end());
+            })?;
+            if !is_in_files || damage.is_some() {
+                bail!(
+                    AlreadyExists,
+                    "{} was written to since the last backup, and its journal has records that a \
+                     new backup would delete. Open and close it to see them, or choose another \
+                     directory",
+                    self.target.path().display()
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Fails if the target has data that the source never had. The user may have restored it, or
@@ -274,19 +298,30 @@ impl Backup {
             );
         }
         let ends = self.read_manifest()?;
+        let mut written = Vec::new();
         for ((name, _), copy) in &self.copies {
             let known = ends.get(name).into_iter().flatten().copied();
-            let mut partitions = copy
+            for (partition, end) in copy
                 .partitions
                 .iter()
-                .zip(known.chain(std::iter::repeat(0)));
-            if partitions.any(|(partition, end)| partition.old_end() > end) {
-                bail!(
-                    AlreadyExists,
-                    "{path} was written to since the last backup: {name} has records that a new \
-                     backup would delete. Remove the directory, or choose another one"
-                );
+                .zip(known.chain(std::iter::repeat(0)))
+            {
+                if partition.has_records_from(end)? {
+                    written.push(name);
+                }
             }
+        }
+        // To open a backup ends its unfinished transactions. That writes their markers and their
+        // states, and publishes their offsets. None of this is the user's.
+        if written.iter().any(|name| *name == TRANSACTIONS_TOPIC) {
+            written.retain(|name| *name != TRANSACTIONS_TOPIC && *name != OFFSETS_TOPIC);
+        }
+        if let Some(name) = written.first() {
+            bail!(
+                AlreadyExists,
+                "{path} was written to since the last backup: {name} has records that a new \
+                 backup would delete. Remove the directory, or choose another one"
+            );
         }
         if !ends.is_empty() && !self.has_topic_in_common()? {
             bail!(
@@ -597,6 +632,9 @@ impl Backup {
             let is_topic = name.starts_with(UNNAMED) || self.is_old_topic(&name)?;
             if is_topic && !kept.contains(&name) || name == CLUSTER_DIRECTORY {
                 target.remove_directory(&name)?;
+            } else if FileName::parse(&name).is_some() {
+                // Its entries would later be written over the batches of this backup.
+                target.remove(&name)?;
             }
         }
 

@@ -77,6 +77,29 @@ impl PartitionCopy {
         self.old.as_ref().map_or(0, Snapshot::end)
     }
 
+    /// Whether the partition had a record at `offset` or later before this backup. The markers of
+    /// transactions do not count.
+    pub(super) fn has_records_from(&self, offset: u64) -> Result<bool> {
+        if self.old_end() <= offset {
+            return Ok(false);
+        }
+        let snapshot = Snapshot::take(&self.directory, |part| part.offsets.end > offset)?;
+        let mut has_records = false;
+        snapshot.read_batches(offset, |batch| {
+            has_records |= !batch.is_control() && batch.count() > 0;
+        })?;
+        Ok(has_records)
+    }
+
+    /// Keeps the file that has grown beyond the last backup's end `offset` from being used again.
+    /// The source may have other batches there than the markers that recovery has written.
+    pub(super) fn distrust_at(&mut self, offset: u64) {
+        let parts = self.old.iter().flat_map(|old| &old.parts);
+        for part in parts.filter(|part| part.offsets.contains(&offset)) {
+            self.old_index.remove(&part.header);
+        }
+    }
+
     /// Where the partition ends when the staged files are installed.
     pub(super) fn end(&self) -> u64 {
         self.update.end

@@ -491,3 +491,36 @@ fn a_broker_that_has_lost_its_disk_does_not_overwrite_its_backup() -> Result<()>
     assert_eq!(contents(&open(&target)?)?, contents(&broker)?);
     Ok(())
 }
+
+#[test]
+fn what_recovery_writes_to_a_backup_does_not_prevent_the_next_one() -> Result<()> {
+    for is_closed in [true, false] {
+        let (broker, target) = (open(&SimDisk::new(1))?, SimDisk::new(2));
+        let day = Duration::from_secs(86_400);
+        let options = small().partitions(2).compaction(Compaction::ByKey(day));
+        let orders = broker.create_topic("orders", options)?;
+        append(&orders.partition(0)?, 0)?;
+        let producer = |id| broker.transactional_producer(id).buffer_bytes(0).build();
+        let (mut first, mut second) = (producer("1")?, producer("2")?);
+        let (mut committed, mut aborted) = (first.begin()?, second.begin()?);
+        for partition in 0..2 {
+            committed.send_to(&orders, partition, Record::new("1").key("committed"))?;
+            aborted.send_to(&orders, partition, Record::new("2").key("aborted"))?;
+        }
+        broker.backup_in(target.root())?;
+        committed.commit()?;
+        drop(aborted);
+        producer("2")?;
+
+        let drill = open(&target)?;
+        log(&drill, "orders")?.compact()?;
+        if is_closed {
+            drill.close()?;
+        }
+        let target = target.after_kill();
+        broker.backup_in(target.root())?;
+        let restored = open(&target.after_power_cut())?;
+        assert_eq!(numbers(&restored, "orders")?, numbers(&broker, "orders")?);
+    }
+    Ok(())
+}
