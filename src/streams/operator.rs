@@ -5,7 +5,7 @@
 use super::BoxError;
 use super::output::{Output, Sink};
 use super::report::{Incident, Incidents};
-use super::state::{State, Store, round_trip};
+use super::state::{State, Store, check, is_small};
 use super::windows::{Window, Windows};
 use crate::clock::millis;
 use crate::record::{RecordRef, Timestamp};
@@ -185,7 +185,7 @@ pub(super) struct Functions<'f, S> {
     copy_state: Option<fn(&S) -> S>,
     pub(super) grace: Duration,
     /// A state could not be stored. From now on, the state is checked after each record, to find
-    /// the record that causes this.
+    /// the record that causes this. See [`Operator::handle`] for the exception.
     pub(super) checks_states: bool,
 }
 
@@ -321,6 +321,8 @@ pub(super) struct Operator<S> {
     pub(super) incidents: Incidents,
     /// The last tick has found only default states, and no function was called since.
     is_empty: bool,
+    /// The bytes that checks of states have encoded, until a turn counts them as work.
+    checked_bytes: u64,
 }
 
 impl<S: State> Operator<S> {
@@ -338,7 +340,12 @@ impl<S: State> Operator<S> {
             store,
             time,
             incidents: Incidents::default(),
+            checked_bytes: 0,
         }
+    }
+
+    pub(super) fn take_checked_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.checked_bytes)
     }
 
     /// The first work that is due once a record with the event time `time` has been seen.
@@ -500,11 +507,14 @@ impl<S: State> Operator<S> {
             return Err(Failure::returned(error.into()).at_record(record));
         }
         let mut outcome = output.finish(called);
-        if functions.checks_states
-            && outcome.is_ok()
-            && let Err(error) = round_trip(key, state)
-        {
-            outcome = Err(Failure::returned(error.into()));
+        // To check a growing state after each record takes quadratic time. So a large state is left
+        // to the checkpoint, whose error names its key. But to skip a record, it has to be found,
+        // and such a policy copies the whole state for each record anyway.
+        if functions.checks_states && outcome.is_ok() && (old_state.is_some() || is_small(state)) {
+            let checked = check(key, state, &mut self.checked_bytes);
+            outcome = checked
+                .map_err(|error| Failure::returned(error.into()))
+                .and(outcome);
         }
         match outcome {
             Ok(timer) => {

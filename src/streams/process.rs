@@ -410,6 +410,9 @@ impl<'f, S: State> Process<'f, S> {
     ///
     /// - The error of the function, with topic, partition, offset and key. It is `InvalidRecord`
     ///   unless the function has returned an [`Error`]. See [`on_error`](Self::on_error).
+    /// - `TooLarge`, `InvalidInput`: the state of a key exceeds 63 MiB, or cannot be read back. The
+    ///   error names the key. If the state exceeds 16 KiB, [`OnError::Stop`] does not search for
+    ///   the record, and the partition stops at its last checkpoint.
     /// - `OutOfRange`: records were deleted before they were handled, or an input was truncated.
     /// - `Unsupported`: the stored states do not fit the program. No partition runs.
     /// - `InvalidInput`: an input has gained partitions or was created again. Or the inputs have a
@@ -986,7 +989,7 @@ impl<'f, S: State> Process<'f, S> {
         let is_of_state = matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::TooLarge);
         if is_of_state && !self.functions.checks_states {
             // Repeat the work since the last checkpoint, and check the state after each record. The
-            // error then names the record that has produced this state.
+            // error then names the record that has produced this state, unless that is large.
             self.functions.checks_states = true;
             slot.close();
         } else {

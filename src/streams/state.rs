@@ -46,6 +46,22 @@ pub(super) fn round_trip<S: State>(key: &[u8], state: &S) -> Result<S> {
     decode(&bytes).map_err(|cause| cannot_store::<S>(key, cause))
 }
 
+/// Fails if a state cannot be stored and read back. Adds the bytes that it has encoded to `work`.
+pub(super) fn check<S: State>(key: &[u8], state: &S, work: &mut u64) -> Result<()> {
+    let mut bytes = Vec::new();
+    // All shapes are new, so this decodes the state.
+    let checked = encode_checked(key, state, &mut bytes, &mut Shapes::default());
+    *work += bytes.len() as u64;
+    checked
+}
+
+/// Whether the encoding of a state ends or fails within a few kilobytes. No more is encoded.
+pub(super) fn is_small(state: &impl Serialize) -> bool {
+    const SMALL_BYTES: usize = 16 << 10;
+    let encoded = ciborium::into_writer(state, &mut [0; SMALL_BYTES][..]);
+    !matches!(encoded, Err(ciborium::ser::Error::Io(_)))
+}
+
 /// Encodes a state, and fails if a checkpoint could not take it.
 ///
 /// A state of a new shape is also decoded. A type that cannot read what it writes then fails at

@@ -391,3 +391,44 @@ fn a_state_that_cannot_be_stored_is_an_error_of_the_record_that_has_made_it() {
     drain(&mut start().on_error(OnError::Skip));
     assert_eq!(bench.values("out"), ["1", "2", "3"]);
 }
+
+#[test]
+fn the_search_for_a_bad_record_does_not_encode_a_large_state_each_time() {
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+    const COUNT: usize = 1000;
+    static ENCODED_COUNT: AtomicUsize = AtomicUsize::new(0);
+    #[derive(serde::Deserialize)]
+    struct Page(String);
+    impl serde::Serialize for Page {
+        fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+            ENCODED_COUNT.fetch_add(1, Relaxed);
+            match &*self.0 {
+                "bad" => Err(serde::ser::Error::custom("it cannot be stored")),
+                page => to.serialize_str(page),
+            }
+        }
+    }
+
+    let bench = Bench::new(&[("in", 1)]);
+    let page = "x".repeat(4000);
+    (0..COUNT).for_each(|_| bench.send("in", "robot", &page, 0));
+    bench.send("in", "robot", "bad", 0);
+    let collect = |pages: &mut Vec<Page>, record: &RecordRef<'_>, _: &mut Output<'_>| {
+        pages.push(Page(text(record.value()).to_owned()));
+    };
+    let mut process = bench
+        .broker
+        .process("p")
+        .from(["in"])
+        .build(collect)
+        .unwrap();
+    assert_error(
+        first_error(&mut process),
+        ErrorKind::InvalidInput,
+        &["robot"],
+    );
+    assert!(
+        ENCODED_COUNT.load(Relaxed) < 20 * COUNT,
+        "{ENCODED_COUNT:?}"
+    );
+}
