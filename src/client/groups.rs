@@ -18,6 +18,7 @@ use crate::error::Reason;
 use crate::group::{Accepted, Assignment, LogRecords, MemberOptions, PendingCommit};
 use crate::health::Monitor;
 use crate::protocol::codes;
+use crate::protocol::purges;
 use crate::protocol::scram::secret_bytes;
 use crate::protocol::wire::consumer_group_describe_response::DescribedGroup;
 use crate::protocol::wire::offset_commit_request::{
@@ -205,7 +206,7 @@ impl RemoteGroup {
         }
         let Link { name, topics, .. } = &*self.link;
         let mut found =
-            match fetch_offsets(&topics.network, name, Some(&wanted), Stability::Required) {
+            match fetch_commits(&topics.network, name, Some(&wanted), Stability::Required) {
                 Err(error) if is_transient(&error) => return Err(error),
                 Err(error) => wanted
                     .iter()
@@ -219,8 +220,8 @@ impl RemoteGroup {
             match found.remove(&partition).unwrap_or(Ok(None)) {
                 Err(error) if is_transient(&error) => continue,
                 Err(error) => drop(offsets.failures.insert(partition.clone(), error)),
-                Ok(offset) => {
-                    let committed = offset.map(|offset| Committed::remote(topic_id, offset));
+                Ok(commit) => {
+                    let committed = commit.map(|commit| Committed { topic_id, ..commit });
                     offsets.known.insert(partition.clone(), committed);
                 }
             }
@@ -942,6 +943,20 @@ pub(super) fn fetch_offsets(
     partitions: Option<&[TopicPartition]>,
     stability: Stability,
 ) -> Result<BTreeMap<TopicPartition, Result<Option<CommittedOffset>>>> {
+    let commits = fetch_commits(network, group, partitions, stability)?.into_iter();
+    let offset = |commit: Option<Committed>| Some(commit?.offset);
+    Ok(commits
+        .map(|(partition, commit)| (partition, commit.map(offset)))
+        .collect())
+}
+
+/// Like [`fetch_offsets`], with the revision of each offset. The response has no ids of topics.
+fn fetch_commits(
+    network: &Network,
+    group: &str,
+    partitions: Option<&[TopicPartition]>,
+    stability: Stability,
+) -> Result<BTreeMap<TopicPartition, Result<Option<Committed>>>> {
     let topic = |partitions: &[TopicPartition]| {
         message!(OffsetFetchRequestTopics {
             name: (*partitions[0].topic).into(),
@@ -953,6 +968,7 @@ pub(super) fn fetch_offsets(
         groups: vec![message!(OffsetFetchRequestGroup {
             group_id: group.into(),
             topics: topics.map(|all| all.map(topic).collect()),
+            unknown_tagged_fields: purges::request(),
         })],
         require_stable: stability == Stability::Required,
     });
@@ -970,6 +986,8 @@ pub(super) fn fetch_offsets(
             let metadata = partition.metadata.as_deref().unwrap_or_default();
             let offset = u64::try_from(partition.committed_offset).ok();
             let offset = offset.map(|it| CommittedOffset::new(it).metadata(metadata));
+            let purges = purges::decode(&partition.unknown_tagged_fields).count;
+            let offset = offset.map(|it| Committed::remote(it, purges));
             let result = match check(partition.error_code) {
                 // The coordinator may not have heard of a new topic yet.
                 Err(error) if is_unknown_topic(&error) => Ok(None),

@@ -10,6 +10,7 @@ use crate::client::network::Target;
 use crate::client::topics::{Address, NO_LEADER, Topics, by_topic};
 use crate::log::{FetchLimits, Fetched, OffsetQuery, Offsets};
 use crate::partition::AtEnd;
+use crate::protocol::purges;
 use crate::protocol::wire::fetch_request::{FetchPartition, FetchTopic};
 use crate::protocol::wire::fetch_response::PartitionData;
 use crate::protocol::wire::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
@@ -434,6 +435,7 @@ impl Reads {
             max_wait_ms: to_i32(wait.subsec_millis()),
             min_bytes: 1,
             max_bytes: RESPONSE_BYTES_MAX,
+            unknown_tagged_fields: purges::request(),
             isolation_level,
             topics: by_topic(partitions, |address, partitions| {
                 message!(FetchTopic {
@@ -741,8 +743,7 @@ fn to_fetched(data: &PartitionData, from: u64) -> Result<Fetched> {
         log_end,
         stable_end: offset(data.last_stable_offset)?,
         aborted,
-        // Kafka's protocol does not tell which tombstones were removed.
-        ..Fetched::default()
+        purges: purges::decode(&data.unknown_tagged_fields),
     })
 }
 

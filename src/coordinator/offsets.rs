@@ -97,12 +97,16 @@ impl Committed {
 
 #[cfg(feature = "client")]
 impl Committed {
-    /// An offset that a coordinator in another process has reported.
-    pub(crate) fn remote(topic_id: u128, offset: CommittedOffset) -> Self {
+    /// An offset that a coordinator in another process has reported, with the count of purges at
+    /// its commit. The caller adds the id of the topic.
+    pub(crate) fn remote(offset: CommittedOffset, purges: u32) -> Self {
         Self {
-            topic_id,
+            topic_id: 0,
             offset,
-            revision: Revision::default(),
+            revision: Revision {
+                truncations: 0,
+                purges,
+            },
             leader_epoch: None,
         }
     }

@@ -26,8 +26,9 @@ use crate::kafka::wire::{
     Bytes, FetchRequest, FetchResponse, ListOffsetsRequest, ListOffsetsResponse,
     OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, to_i64,
 };
-use crate::log::{FetchLimits, Fetched, OffsetQuery, Offsets};
+use crate::log::{FetchLimits, Fetched, OffsetQuery, Offsets, Purges};
 use crate::partition::Partition;
+use crate::protocol;
 use crate::receipt::Durability;
 use crate::record::{self, Isolation};
 use crate::topic::Topic;
@@ -92,6 +93,8 @@ struct Read {
     bytes: usize,
     /// Waiting would not help: a partition has an error, or more records than fit.
     is_urgent: bool,
+    /// The client has asked which tombstones were removed.
+    wants_purges: bool,
     ends: Ends,
 }
 
@@ -102,7 +105,10 @@ impl Read {
             .min(FETCH_BYTES_MAX)
             .min(call.service().memory.free_bytes());
         let isolation = isolation(request.isolation_level);
-        let mut read = Self::default();
+        let mut read = Self {
+            wants_purges: protocol::purges::is_requested(&request.unknown_tagged_fields),
+            ..Self::default()
+        };
         for wanted in &request.topics {
             let topic = fetched_topic(call, wanted);
             let mut partitions = Vec::new();
@@ -176,6 +182,7 @@ impl Read {
             log_end,
             stable_end,
             aborted,
+            purges,
             ..
         } = fetched;
         self.bytes += batches.len();
@@ -185,6 +192,11 @@ impl Read {
         // A directory that was detached has batches with the epochs of its former cluster. After a
         // commit with such an epoch, Java's consumer would ignore all metadata as outdated.
         record::limit_leader_epochs(&mut batches, epoch.unsigned_abs());
+        let purges = if self.wants_purges {
+            purges
+        } else {
+            Purges::default()
+        };
         let describe = |aborted: record::AbortedTransaction| {
             message!(AbortedTransaction {
                 producer_id: aborted.producer_id,
@@ -198,6 +210,7 @@ impl Read {
             aborted_transactions: Some(aborted.into_iter().map(describe).collect()),
             log_start_offset: to_i64(log_start),
             records: Some(batches.into()),
+            unknown_tagged_fields: protocol::purges::encode(purges),
         }))
     }
 }

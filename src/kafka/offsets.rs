@@ -23,6 +23,8 @@ use crate::kafka::wire::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
     OffsetFetchRequest, OffsetFetchResponse, StrBytes, to_i32, to_i64,
 };
+use crate::log::Purges;
+use crate::protocol::purges;
 use crate::record::{Revision, TopicPartition};
 use crate::topic::Topic;
 use std::collections::{BTreeMap, BTreeSet};
@@ -185,7 +187,11 @@ pub(crate) async fn offset_fetch(call: Call, request: OffsetFetchRequest) -> Off
         if seen.insert(group.group_id.clone()) {
             let topics = group.topics.map(|it| it.into_iter());
             let wanted = topics.map(|all| merge(all.map(|it| (it.name, it.partition_indexes))));
-            let fetched = fetch_group(&call, group.group_id, wanted, stability).await;
+            let mut fetched = fetch_group(&call, group.group_id, wanted, stability).await;
+            if !purges::is_requested(&group.unknown_tagged_fields) {
+                let partitions = fetched.topics.iter_mut().flat_map(|it| &mut it.partitions);
+                partitions.for_each(|it| it.unknown_tagged_fields = Default::default());
+            }
             response.groups.push(fetched);
         }
     }
@@ -264,6 +270,11 @@ async fn fetch_group(
                     described.committed_offset = to_i64(committed.offset.offset);
                     described.committed_leader_epoch = committed.leader_epoch.map_or(-1, to_i32);
                     described.metadata = Some((*committed.offset.metadata).into());
+                    described.unknown_tagged_fields = purges::encode(Purges {
+                        count: committed.revision.purges,
+                        end: committed.offset.offset,
+                        ..Purges::default()
+                    });
                 }
                 Ok(None) => {}
                 Err(error_code) => described.error_code = error_code,

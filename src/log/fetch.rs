@@ -2,7 +2,7 @@
 //! on: a server, or another log.
 
 use crate::Result;
-use crate::log::{Log, Purges, lookup};
+use crate::log::{Cleanup, Log, Purges, lookup};
 use crate::receipt::Durability;
 use crate::record::{
     AbortedTransaction, BATCH_HEADER_LEN, BatchRef, FRAME_LEN, Isolation, Timestamp, empty_batch,
@@ -59,7 +59,7 @@ pub(crate) struct Fetched {
     /// The aborted transactions that have records in `batches`, by their first offsets. The
     /// receiver has to skip these records. It is empty for [`Isolation::ReadUncommitted`].
     pub(crate) aborted: Vec<AbortedTransaction>,
-    /// The tombstones that `batches` may lack, if the log has an external cleanup.
+    /// The tombstones that `batches` may lack.
     pub(crate) purges: Purges,
 }
 
@@ -175,7 +175,10 @@ impl Log {
                 log_end: self.bounds.visible_end(limits.level),
                 stable_end,
                 aborted: aborted.into_values().collect(),
-                purges: self.allowed_purges(),
+                purges: match self.shared.cleanup {
+                    Cleanup::Own => self.own_purges(),
+                    Cleanup::External => self.allowed_purges(),
+                },
             })
         })
     }

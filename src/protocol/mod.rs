@@ -14,6 +14,7 @@ pub(crate) mod wire;
 pub(crate) mod codes;
 
 pub(crate) mod configs;
+pub(crate) mod purges;
 pub(crate) mod scram;
 
 /// The name that the client of this crate gives itself in its requests.

@@ -7,7 +7,9 @@ use crate::{Error, Result};
 use kafka_wire_core::{DecodeLimits, KafkaDecode, KafkaEncode};
 
 pub(crate) use kafka_wire::*;
-pub(crate) use kafka_wire_core::{ApiVersion, Bytes, BytesMut, Decoder, StrBytes, Uuid};
+pub(crate) use kafka_wire_core::{
+    ApiVersion, Bytes, BytesMut, Decoder, StrBytes, TaggedField, TaggedFields, Uuid,
+};
 
 /// The size of the length at the start of a frame.
 pub(crate) const LENGTH_LEN: usize = 4;
