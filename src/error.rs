@@ -117,6 +117,19 @@ pub enum Cause {
         /// The name of the topic.
         topic: String,
     },
+    /// `Unavailable`: an open transaction keeps a reader from committed records behind it.
+    #[error(
+        "{topic}-{partition}: committed records are behind the open transaction at offset \
+         {offset}, and cannot be read until it ends"
+    )]
+    OpenTransaction {
+        /// The name of the topic.
+        topic: String,
+        /// The number of the partition.
+        partition: u32,
+        /// The offset at which the transaction begins.
+        offset: u64,
+    },
     /// `Corrupt`: a file of a partition or of the journal is damaged.
     #[error("{message}")]
     DamagedFile {
@@ -202,7 +215,7 @@ impl From<Cause> for Error {
             DamagedFile { .. } | DamagedSettings { .. } | UnfinishedBackup { .. } => {
                 ErrorKind::Corrupt
             }
-            OnOtherBrokers { .. } => ErrorKind::Unavailable,
+            OnOtherBrokers { .. } | OpenTransaction { .. } => ErrorKind::Unavailable,
             GroupsOfCluster { .. } | NeedsClusterFeature { .. } | OldBroker { .. } => {
                 ErrorKind::Unsupported
             }

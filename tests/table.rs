@@ -1,6 +1,11 @@
 //! What topics promise that are compacted by key, and the tables that follow them.
 
+#[macro_use]
+#[path = "support/connect.rs"]
+mod connect;
 mod support;
+#[path = "table/transactions.rs"]
+mod transactions;
 
 use annals::disk::SimDisk;
 use annals::{
@@ -524,4 +529,42 @@ fn compaction_makes_room_on_a_full_disk() {
             .len(),
         150
     );
+}
+
+#[cfg(all(feature = "client", feature = "kafka"))]
+#[test]
+fn tables_and_groups_notice_missed_tombstones_through_a_connection() -> annals::Result<()> {
+    let clock = clock();
+    let (served, topic) = broker(&clock, 1);
+    let log = topic.partition(0)?;
+    log.append(["a", "b"].map(|key| Record::new("1").key(key)))
+        .wait()?;
+    let server = annals::kafka::KafkaServer::bind(&served, "127.0.0.1:0")?;
+    let client = Broker::connect(server.address().to_string())?;
+    let poll_and_commit = |group: &str| {
+        let options = client.consumer().group(group).assign([("t", 0)]);
+        let mut consumer = options
+            .reset_below_start(Reset::Error)
+            .poll_records_max(1)
+            .build()?;
+        assert_eq!(consumer.poll(HOUR)?.len(), 1);
+        consumer.commit().wait()?;
+        consumer.close()
+    };
+    poll_and_commit("early")?;
+    let mut table = Table::open(&client.topic("t")?)?;
+    purge(&clock, &log);
+
+    table.update()?;
+    assert_eq!(
+        (table.latest("a"), table.latest("b")),
+        (None, Some(&b"1"[..]))
+    );
+    assert_eq!(
+        poll_and_commit("early").unwrap_err().kind(),
+        ErrorKind::OutOfRange
+    );
+    // This group has never seen the deleted value.
+    poll_and_commit("late")?;
+    poll_and_commit("late")
 }

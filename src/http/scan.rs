@@ -359,9 +359,9 @@ fn forward(
     read_bytes: &mut usize,
     mut visit: impl FnMut(RecordRef<'_>) -> ControlFlow<()>,
 ) -> Result<ControlFlow<()>> {
-    let mut reader = log.read(offsets.start).until(offsets.end);
+    let mut reader = log.read(offsets.start);
     while reader.next_offset() < offsets.end
-        && let Some(records) = reader.next().transpose()?
+        && let Some(records) = reader.next_before(offsets.end)?
     {
         *read_bytes += records.iter().map(cost).sum::<usize>();
         if records.iter().try_for_each(&mut visit).is_break() {
@@ -385,14 +385,14 @@ fn backward(
     let mut width = 1_u64;
     'windows: while end > offsets.start {
         let start = end.saturating_sub(width).max(offsets.start);
-        let mut reader = log.read(start).until(end);
+        let mut reader = log.read(start);
         let mut window: Vec<Records> = Vec::new();
         let mut len = 0;
         while reader.next_offset() < end {
             let result = if len > WINDOW_BYTES_MAX {
                 Err(error!(TooLarge, "the window is full"))
             } else {
-                reader.next().transpose()
+                reader.next_before(end)
             };
             match result {
                 Ok(Some(records)) => {

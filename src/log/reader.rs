@@ -4,12 +4,12 @@ use crate::error::unless;
 use crate::log::segments::Extent;
 use crate::log::{Log, Revision};
 use crate::receipt::{Appended, Durability, Pending, Receipt};
-use crate::record::{BatchRef, Isolation, Records};
+use crate::record::{BatchRef, Isolation, Records, TransactionStep};
 use crate::segment::{Frames, Segment};
 use crate::wait::Watermark;
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::task::{Wake, Waker};
 
@@ -32,7 +32,9 @@ pub(crate) struct LogReader {
     cursor: Arc<Cursor>,
     /// The version of the index of transactions before the cursor's file was opened.
     index_version: u32,
-    has_failed: bool,
+    /// The batches of transactions that the last call has passed, except aborted ones.
+    pub(crate) steps: Vec<TransactionStep>,
+    pub(crate) has_failed: bool,
 }
 
 /// The segment that a reader has open, and its position there. The reader keeps it from one call to
@@ -59,6 +61,7 @@ impl LogReader {
             purges: None,
             cursor: Arc::default(),
             index_version: 0,
+            steps: Vec::new(),
             has_failed: false,
         }
     }
@@ -77,6 +80,15 @@ impl LogReader {
 
     pub(crate) fn reads(&self, log: &Arc<Log>) -> bool {
         Arc::ptr_eq(&self.log, log)
+    }
+
+    pub(crate) fn log(&self) -> &Arc<Log> {
+        &self.log
+    }
+
+    /// Whether the reader returns only committed records, and has not reached its `until`.
+    pub(crate) fn wants_more_committed(&self) -> bool {
+        self.isolation == Isolation::ReadCommitted && self.position < self.until
     }
 
     pub(crate) fn next_offset(&self) -> u64 {
@@ -117,6 +129,7 @@ impl LogReader {
     /// Returns the next records before `end`. Unlike the iterator, this works after an error.
     pub(crate) fn next_before(&mut self, end: u64) -> Result<Option<Records>> {
         self.until = end;
+        self.steps.clear();
         self.read()
     }
 
@@ -309,12 +322,14 @@ impl LogReader {
             end = log.producer_state.end_before_doubt(self.position..end)?;
         }
         let mut purges = self.purges;
-        let has_transactions = Cell::new(false);
+        let is_committed_only = self.isolation == Isolation::ReadCommitted;
+        // One entry for each batch of a transaction that `frames` has looked at.
+        let seen = RefCell::new(Vec::new());
         let is_aborted = |batch: BatchRef<'_>| {
-            self.isolation == Isolation::ReadCommitted && {
-                has_transactions.set(true);
-                log.producer_state.find_aborted(batch).is_some()
-            }
+            let is_aborted = is_committed_only && log.producer_state.find_aborted(batch).is_some();
+            let step = TransactionStep::of(batch).filter(|_| !is_aborted);
+            seen.borrow_mut().push(step);
+            is_aborted
         };
         while self.position < end {
             let is_new = cursor.is_none();
@@ -326,15 +341,20 @@ impl LogReader {
                 }
             };
             match frames.records(segment, self.position..end, &log.id, &is_aborted)? {
-                Some(_)
-                    if has_transactions.get()
-                        && log.has_misjudged_transactions(self.position, self.index_version) =>
-                {
-                    drop((kept, truncations));
-                    return self.read_once();
-                }
                 Some(records) => {
-                    self.position = records.next_offset().unwrap_or(self.position);
+                    let next_offset = records.next_offset().unwrap_or(self.position);
+                    if !seen.borrow().is_empty() {
+                        if is_committed_only
+                            && log.has_misjudged_transactions(self.position, self.index_version)
+                        {
+                            drop((kept, truncations));
+                            return self.read_once();
+                        }
+                        let steps = seen.take().into_iter().flatten();
+                        self.steps
+                            .extend(steps.filter(|step| step.offsets().start < next_offset));
+                    }
+                    self.position = next_offset;
                     if !records.is_empty() {
                         if log.can_keep_read_ahead(segment) {
                             *kept = cursor;
@@ -387,6 +407,7 @@ impl Iterator for LogReader {
     type Item = Result<Records>;
 
     fn next(&mut self) -> Option<Result<Records>> {
+        self.steps.clear();
         if self.has_failed {
             return None;
         }

@@ -14,6 +14,7 @@ pub(crate) use crate::record::Condition;
 pub(crate) use keyed::{KeyedChecksum, with_repair_advice};
 pub use options::PartitionOptions;
 pub use reader::Reader;
+pub(crate) use reader::TRANSACTION_WAIT;
 #[cfg(any(feature = "cluster", feature = "client"))]
 pub(crate) use routed::AtEnd;
 #[cfg(feature = "cluster")]
@@ -21,6 +22,7 @@ pub(crate) use routed::REPLICA_LEVEL;
 pub(crate) use routed::{ROOM_TIMEOUT, Route};
 pub use segment::Segment;
 
+use crate::clock::Clock;
 use crate::disk::{Directory, RealDirectory};
 use crate::error::unless;
 use crate::health::{Activity, Health, Monitor};
@@ -358,7 +360,8 @@ impl Partition {
     /// - `Corrupt`: a record is damaged. The message says where.
     /// - `Poisoned`: a write has failed, and what follows may not be on the disk.
     /// - `Io`: a file cannot be read. `Closed`: the partition was closed.
-    /// - `Unavailable`: the records are on other brokers of a cluster, and none has responded.
+    /// - `Unavailable`: the records are on other brokers of a cluster, and none has responded. Or
+    ///   an open transaction holds back the rest of a committed one: see [`Reader`].
     pub fn read(&self, from: u64) -> Reader {
         match &self.0 {
             Target::Local(log) | Target::Follower(log) => Reader::of_log(log, from),
@@ -376,6 +379,44 @@ impl Partition {
     /// # Errors
     /// As for [`Partition::read`].
     pub fn last_record(&self) -> Result<Option<Records>> {
+        loop {
+            let last = self.last_stable_record()?;
+            let has_producers = self
+                .local_log()
+                .is_none_or(|log| log.producer_state.is_used());
+            let Some(record) = last
+                .as_ref()
+                .and_then(Records::first)
+                .filter(|_| has_producers)
+            else {
+                return Ok(last);
+            };
+            // The search begins again if the record was removed meanwhile.
+            let found = unless(
+                ErrorKind::OutOfRange,
+                self.last_of_transaction(record.offset()),
+            )?;
+            if let Some(found) = found {
+                return Ok(found.or(last));
+            }
+        }
+    }
+
+    /// Reads from `offset` on until no transaction is unfinished, and returns the last record.
+    fn last_of_transaction(&self, offset: u64) -> Result<Option<Records>> {
+        let mut reader = self.read(offset);
+        let mut last = None;
+        while let Some(records) = reader.next() {
+            last = Some(records?);
+            if !reader.is_inside_transaction() {
+                break;
+            }
+        }
+        Ok(last.map(only_last))
+    }
+
+    /// The last record before the first open transaction.
+    fn last_stable_record(&self) -> Result<Option<Records>> {
         let routed = match &self.0 {
             Target::Local(log) | Target::Follower(log) => return lookup::last_record(log),
             Target::Routed(routed) => routed,
@@ -402,15 +443,12 @@ impl Partition {
         let mut width = 1_u64;
         while !offsets.is_empty() {
             let start = offsets.end.saturating_sub(width).max(offsets.start);
-            let mut last = None;
-            for records in self.read(start).until(offsets.end) {
-                last = Some(records?);
+            let (mut reader, mut last) = (self.read(start), None);
+            while let Some(records) = reader.next_before(offsets.end)? {
+                last = Some(records);
             }
-            if let Some(mut records) = last {
-                if records.len() > 1 {
-                    records.split_to(records.len() - 1, usize::MAX);
-                }
-                return Ok(Some(records));
+            if let Some(records) = last {
+                return Ok(Some(only_last(records)));
             }
             offsets.end = start;
             width = width.saturating_mul(8);
@@ -1124,6 +1162,15 @@ impl Partition {
         cfg!(any(feature = "cluster", feature = "client")) && matches!(self.0, Target::Routed(_))
     }
 
+    /// Whether this process is only a client of the brokers that have the partition.
+    pub(crate) fn is_connected(&self) -> bool {
+        matches!(&self.0, Target::Routed(routed) if routed.is_connected())
+    }
+
+    pub(crate) fn clock(&self) -> &Clock {
+        &self.shared().schedule.clock
+    }
+
     /// Whether the files of the partition are in this process's directory.
     pub(crate) fn has_files(&self) -> bool {
         match &self.0 {
@@ -1423,6 +1470,12 @@ impl Partition {
         }
     }
 
+    /// A reader of all that is stored: it needs no sync, and no transaction holds it back.
+    pub(crate) fn read_all(&self, from: u64) -> Reader {
+        let reader = self.read(from).level(Durability::Written);
+        reader.isolation(Isolation::ReadUncommitted)
+    }
+
     /// Like [`Partition::log_end_offset`], but never falls back on the last known end.
     ///
     /// # Errors
@@ -1633,6 +1686,13 @@ impl Partition {
             "the log was truncated at offset {end}, perhaps with records that were not flushed"
         ))
     }
+}
+
+fn only_last(mut records: Records) -> Records {
+    if records.len() > 1 {
+        records.split_to(records.len() - 1, usize::MAX);
+    }
+    records
 }
 
 #[cold]

@@ -1,25 +1,39 @@
 //! The public reader of a partition.
 
 use super::routed::{AtEnd, REPLICA_LEVEL, Routed};
+use super::{Partition, Target};
 use crate::error::unless;
 use crate::log::reader::{Changes, has_failed, missed_tombstones};
 use crate::log::{FetchLimits, Fetched, Log, LogReader, OffsetQuery, Offsets, Revision};
 use crate::receipt::{Durability, Pending, Receipt};
-use crate::record::{BATCH_HEADER_LEN, BatchRef, Isolation, Records, RecordsBuilder};
-use crate::{ErrorKind, Result};
+use crate::record::{
+    BATCH_HEADER_LEN, BatchRef, Isolation, Records, RecordsBuilder, TransactionStep,
+};
+use crate::{Cause, ErrorKind, Result};
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Waker;
+use std::time::{Duration, Instant};
 
 /// The bytes that a reader fetches at a time, unless a single batch is larger.
 const FETCH_BYTES: usize = 256 << 10;
 /// A reader decodes no further fetched batch when it has this many bytes of records. Only
 /// compressed batches can reach it.
 const DECODED_BYTES_MAX: usize = 8 << 20;
+/// How long an iterator or a table waits for open transactions before it reports them.
+pub(crate) const TRANSACTION_WAIT: Duration = Duration::from_secs(2);
 
 /// Reads the records of a partition in order, some batches at a time.
 ///
 /// The iterator ends at the end of the log. When it is called again later, it goes on with what was
 /// appended meanwhile. After an error it returns nothing more until [`Reader::seek`] is called.
+///
+/// By default, the iterator also ends at the first open transaction, but never inside a committed
+/// one. If it has returned a part of a transaction whose rest is behind an open one, it waits for
+/// up to two seconds, and then fails with `Unavailable` and [`Cause::OpenTransaction`]. It does not
+/// wait at [`until`](Self::until), or if the program follows the log with
+/// [`readable`](Self::readable).
 ///
 /// At the level [`Durable`](Durability::Durable), records that are not on the disk yet are synced
 /// before they are returned.
@@ -42,7 +56,16 @@ const DECODED_BYTES_MAX: usize = 8 << 20;
 /// # std::fs::remove_dir_all(&directory)?;
 /// # Ok::<(), annals::Error>(())
 /// ```
-pub struct Reader(Source);
+pub struct Reader {
+    source: Source,
+    /// The producers of whose transactions the iterator has returned records, but not passed the
+    /// marker.
+    unfinished: BTreeSet<i64>,
+    /// How much longer the iterator waits for open transactions, until none is unfinished.
+    wait_left: Duration,
+    /// The program waits with [`Reader::readable`], so the end of the iterator is only a pause.
+    is_followed: AtomicBool,
+}
 
 enum Source {
     Log(LogReader),
@@ -50,12 +73,21 @@ enum Source {
 }
 
 impl Reader {
+    fn new(source: Source) -> Self {
+        Self {
+            source,
+            unfinished: BTreeSet::new(),
+            wait_left: TRANSACTION_WAIT,
+            is_followed: AtomicBool::new(false),
+        }
+    }
+
     pub(super) fn of_log(log: &Arc<Log>, from: u64) -> Self {
-        Self(Source::Log(LogReader::new(log, from)))
+        Self::new(Source::Log(LogReader::new(log, from)))
     }
 
     pub(super) fn routed(partition: &Arc<Routed>, from: u64) -> Self {
-        Self(Source::Routed(Box::new(RoutedReader {
+        Self::new(Source::Routed(Box::new(RoutedReader {
             partition: partition.clone(),
             position: from,
             until: u64::MAX,
@@ -65,6 +97,7 @@ impl Reader {
             fetch_bytes: FETCH_BYTES,
             replaced_to: 0,
             purges: None,
+            steps: Vec::new(),
             has_failed: false,
         })))
     }
@@ -79,13 +112,14 @@ impl Reader {
     #[doc = example!(end)]
     #[must_use]
     pub fn until(self, until: u64) -> Self {
-        Self(match self.0 {
+        let source = match self.source {
             Source::Log(reader) => Source::Log(reader.until(until)),
             Source::Routed(mut reader) => {
                 reader.until = until;
                 Source::Routed(reader)
             }
-        })
+        };
+        Self { source, ..self }
     }
 
     /// The level that a record needs before this reader returns it.
@@ -99,11 +133,12 @@ impl Reader {
     #[doc = example!(end)]
     #[must_use]
     pub fn level(self, level: Durability) -> Self {
-        Self(match self.0 {
+        let source = match self.source {
             Source::Log(reader) => Source::Log(reader.level(level)),
             // A cluster shows only durable records.
             routed => routed,
-        })
+        };
+        Self { source, ..self }
     }
 
     /// Whether this reader returns records of transactions that are open or aborted.
@@ -116,7 +151,7 @@ impl Reader {
     #[doc = example!(end)]
     #[must_use]
     pub fn isolation(self, isolation: Isolation) -> Self {
-        Self(match self.0 {
+        let source = match self.source {
             Source::Log(reader) => Source::Log(reader.isolation(isolation)),
             Source::Routed(mut reader) => {
                 reader.isolation = isolation;
@@ -124,7 +159,8 @@ impl Reader {
                 reader.fetch = None;
                 Source::Routed(reader)
             }
-        })
+        };
+        Self { source, ..self }
     }
 
     /// The offset that the reader reads next.
@@ -136,10 +172,23 @@ impl Reader {
     #[doc = example!(end)]
     #[doc(alias = "position")]
     pub fn next_offset(&self) -> u64 {
-        match &self.0 {
+        match &self.source {
             Source::Log(reader) => reader.next_offset(),
             Source::Routed(reader) => reader.position,
         }
+    }
+
+    /// Whether the iterator has returned records of a transaction, and not passed its end.
+    ///
+    /// A reader that has stopped at [`until`](Self::until) has to read on then, to get all of it.
+    ///
+    #[doc = example!(abc)]
+    /// let mut reader = log.read(0).until(2);
+    /// while reader.next().transpose()?.is_some() {}
+    /// assert!(!reader.is_inside_transaction());
+    #[doc = example!(end)]
+    pub fn is_inside_transaction(&self) -> bool {
+        !self.unfinished.is_empty()
     }
 
     /// Moves the reader to the offset `position`.
@@ -153,7 +202,11 @@ impl Reader {
     /// assert_eq!(reader.next().unwrap()?.len(), 1);
     #[doc = example!(end)]
     pub fn seek(&mut self, position: u64) {
-        match &mut self.0 {
+        if position != self.next_offset() {
+            self.unfinished.clear();
+        }
+        self.wait_left = TRANSACTION_WAIT;
+        match &mut self.source {
             Source::Log(reader) => reader.seek(position),
             Source::Routed(reader) => {
                 reader.move_to(position);
@@ -182,10 +235,154 @@ impl Reader {
     /// By the receipt: `InvalidInput` if the reader has returned an error, and was not moved since.
     /// Otherwise as for [`Partition::poll_readable`](crate::Partition::poll_readable).
     pub fn readable(&self) -> Receipt<()> {
-        match &self.0 {
-            Source::Log(reader) => reader.readable(),
-            Source::Routed(reader) => reader.readable(),
+        self.is_followed.store(true, Ordering::Relaxed);
+        self.source.readable()
+    }
+}
+
+impl Source {
+    #[inline]
+    fn next(&mut self) -> Option<Result<Records>> {
+        match self {
+            Self::Log(reader) => reader.next(),
+            Self::Routed(reader) => reader.next(),
         }
+    }
+
+    fn readable(&self) -> Receipt<()> {
+        match self {
+            Self::Log(reader) => reader.readable(),
+            Self::Routed(reader) => reader.readable(),
+        }
+    }
+
+    fn partition(&self) -> Partition {
+        match self {
+            Self::Log(reader) => Partition::local(reader.log().clone()),
+            Self::Routed(reader) => Partition(Target::Routed(reader.partition.clone())),
+        }
+    }
+
+    /// Whether the iterator could return more committed records, if the log had any.
+    fn wants_more_committed(&self) -> bool {
+        match self {
+            Self::Log(reader) => !reader.has_failed && reader.wants_more_committed(),
+            Self::Routed(reader) => {
+                !reader.has_failed
+                    && reader.isolation == Isolation::ReadCommitted
+                    && reader.position < reader.until
+            }
+        }
+    }
+
+    fn fail(&mut self) {
+        match self {
+            Self::Log(reader) => reader.has_failed = true,
+            Self::Routed(reader) => reader.has_failed = true,
+        }
+    }
+}
+
+/// The bounds of transactions.
+impl Reader {
+    /// The batches of transactions that the last read has passed, in order. That read may have
+    /// returned no record. With [`Isolation::ReadCommitted`], aborted batches are left out.
+    #[inline]
+    pub(crate) fn steps(&self) -> &[TransactionStep] {
+        match &self.source {
+            Source::Log(reader) => &reader.steps,
+            Source::Routed(reader) => &reader.steps,
+        }
+    }
+
+    /// Whether a record of the last read belongs to a transaction.
+    pub(crate) fn is_transactional(&self, offset: u64) -> bool {
+        let steps = self.steps();
+        let index = steps.partition_point(|step| step.offsets().end <= offset);
+        steps
+            .get(index)
+            .is_some_and(|step| step.offsets().contains(&offset))
+    }
+
+    /// Blocks until no open transaction holds the reader back, and takes that time from `left`.
+    ///
+    /// # Errors
+    /// [`Cause::OpenTransaction`] if the time is up.
+    pub(crate) fn wait_for_transaction(&self, left: &mut Duration) -> Result<()> {
+        if matches!(&self.source, Source::Routed(reader) if !reader.partition.may_block()) {
+            *left = Duration::ZERO;
+        }
+        let started = Instant::now();
+        let readable = self.source.readable().wait_timeout(*left)?;
+        *left = left.saturating_sub(started.elapsed());
+        readable.ok_or_else(|| {
+            let log = self.source.partition();
+            let cause = Cause::OpenTransaction {
+                topic: log.id().topic.to_string(),
+                partition: log.id().partition,
+                offset: log.held_back_from().unwrap_or(self.next_offset()),
+            };
+            cause.into()
+        })
+    }
+
+    /// Notes the transactions of a read that has returned `next`. Reads on instead of ending inside
+    /// of one.
+    #[cold]
+    fn complete_transactions(&mut self, mut next: Option<Records>) -> Result<Option<Records>> {
+        loop {
+            let mut unfinished = std::mem::take(&mut self.unfinished);
+            for step in self.steps() {
+                match step {
+                    TransactionStep::Records { producer_id, .. } => unfinished.insert(*producer_id),
+                    TransactionStep::End { marker, .. } => unfinished.remove(&marker.producer_id),
+                };
+            }
+            self.unfinished = unfinished;
+            if self.unfinished.is_empty() {
+                self.wait_left = TRANSACTION_WAIT;
+                return Ok(next);
+            }
+            if next.is_some()
+                || self.is_followed.load(Ordering::Relaxed)
+                || !self.source.wants_more_committed()
+            {
+                return Ok(next);
+            }
+            if !self.lacks_records()? {
+                self.unfinished.clear();
+                return Ok(None);
+            }
+            let mut left = self.wait_left;
+            self.wait_for_transaction(&mut left)?;
+            self.wait_left = left;
+            next = self.source.next().transpose()?;
+        }
+    }
+
+    /// Whether an unfinished transaction has more records. Often only its marker is missing.
+    fn lacks_records(&self) -> Result<bool> {
+        let mut ahead = self.source.partition().read_all(self.next_offset());
+        let mut unfinished = self.unfinished.clone();
+        while !unfinished.is_empty() {
+            let is_at_end = ahead.next_before(u64::MAX)?.is_none();
+            for step in ahead.steps() {
+                match step {
+                    TransactionStep::Records { producer_id, .. } => {
+                        if unfinished.contains(producer_id) {
+                            return Ok(true);
+                        }
+                    }
+                    TransactionStep::End { marker, .. } => {
+                        unfinished.remove(&marker.producer_id);
+                    }
+                }
+            }
+            if is_at_end {
+                break;
+            }
+        }
+        Ok(false)
     }
 }
 
@@ -193,7 +390,7 @@ impl Reader {
 impl Reader {
     /// Returns the next records before `end`. Unlike the iterator, this works after an error.
     pub(crate) fn next_before(&mut self, end: u64) -> Result<Option<Records>> {
-        match &mut self.0 {
+        match &mut self.source {
             Source::Log(reader) => reader.next_before(end),
             Source::Routed(reader) => {
                 reader.until = end;
@@ -205,7 +402,7 @@ impl Reader {
     /// Returns the next records, if that needs no sync and no wait for the network. Otherwise the
     /// caller waits with [`Reader::poll_readable`].
     pub(crate) fn try_next(&mut self) -> Result<Option<Records>> {
-        match &mut self.0 {
+        match &mut self.source {
             Source::Log(reader) => reader.try_next(),
             Source::Routed(reader) => {
                 reader.until = u64::MAX;
@@ -216,7 +413,7 @@ impl Reader {
 
     /// Whether [`Reader::try_next`] is worth calling again. If not, registers `waker`.
     pub(crate) fn poll_readable(&self, waker: &Waker) -> Result<bool> {
-        match &self.0 {
+        match &self.source {
             Source::Log(reader) => reader.poll_readable(waker),
             Source::Routed(reader) => reader.poll_readable(waker),
         }
@@ -225,7 +422,7 @@ impl Reader {
     /// Frees the reader's buffer, and goes back to a `position` that it has passed since its last
     /// seek. Unlike after a seek, it still notices truncations and missed tombstones.
     pub(crate) fn release(&mut self, position: u64) {
-        match &mut self.0 {
+        match &mut self.source {
             Source::Log(reader) => reader.release(position),
             Source::Routed(reader) => reader.move_to(position),
         }
@@ -233,14 +430,14 @@ impl Reader {
 
     /// Lowers the bytes that are fetched from a leader at a time. A fetch still brings one batch.
     pub(crate) fn limit_fetches(&mut self, bytes_max: usize) {
-        if let Source::Routed(reader) = &mut self.0 {
+        if let Source::Routed(reader) = &mut self.source {
             reader.fetch_bytes = bytes_max.min(FETCH_BYTES);
         }
     }
 
     /// The count of truncations when the position was last known to be valid.
     pub(crate) fn truncations(&self) -> u64 {
-        match &self.0 {
+        match &self.source {
             Source::Log(reader) => reader.truncations,
             Source::Routed(_) => 0,
         }
@@ -248,14 +445,14 @@ impl Reader {
 
     /// Declares that the position was valid after this many truncations.
     pub(crate) fn set_truncations(&mut self, truncations: u64) {
-        if let Source::Log(reader) = &mut self.0 {
+        if let Source::Log(reader) = &mut self.source {
             reader.truncations = truncations;
         }
     }
 
     /// As [`LogReader::revision_at`].
     pub(crate) fn revision_at(&self, offset: u64) -> Revision {
-        match &self.0 {
+        match &self.source {
             Source::Log(reader) => reader.revision_at(offset),
             Source::Routed(reader) => reader.revision_at(offset),
         }
@@ -263,7 +460,7 @@ impl Reader {
 
     /// As [`LogReader::resume`].
     pub(crate) fn resume(&mut self, revision: Revision) -> Option<u64> {
-        match &mut self.0 {
+        match &mut self.source {
             Source::Log(reader) => reader.resume(revision),
             Source::Routed(reader) => {
                 reader.purges = (reader.position > 0).then_some(revision.purges);
@@ -276,7 +473,7 @@ impl Reader {
     /// After `OutOfRange`: whether records were removed before this reader reached them. If not,
     /// the log was truncated, or has never been so long.
     pub(crate) fn has_missed_any(&self) -> bool {
-        match &self.0 {
+        match &self.source {
             Source::Log(reader) => reader.has_missed_any(),
             Source::Routed(reader) => {
                 reader.position < reader.partition.known().start
@@ -288,7 +485,7 @@ impl Reader {
     /// Compaction may have removed records that this reader has passed, in favour of later ones.
     /// Those are all before this offset.
     pub(crate) fn replaced_to(&self) -> u64 {
-        match &self.0 {
+        match &self.source {
             Source::Log(reader) => reader.replaced_to(),
             Source::Routed(reader) => reader.replaced_to,
         }
@@ -300,10 +497,14 @@ impl Iterator for Reader {
 
     #[inline]
     fn next(&mut self) -> Option<Result<Records>> {
-        match &mut self.0 {
-            Source::Log(reader) => reader.next(),
-            Source::Routed(reader) => reader.next(),
+        let next = self.source.next();
+        if self.steps().is_empty() && self.unfinished.is_empty() {
+            return next;
         }
+        let next = next
+            .transpose()
+            .and_then(|next| self.complete_transactions(next));
+        next.inspect_err(|_| self.source.fail()).transpose()
     }
 }
 
@@ -331,6 +532,8 @@ struct RoutedReader {
     replaced_to: u64,
     /// The count of purges when the first record was returned.
     purges: Option<u32>,
+    /// See [`Reader::steps`].
+    steps: Vec<TransactionStep>,
     has_failed: bool,
 }
 
@@ -375,6 +578,7 @@ impl RoutedReader {
 
     fn next(&mut self) -> Option<Result<Records>> {
         if self.has_failed {
+            self.steps.clear();
             return None;
         }
         let result = self.read(AtEnd::Return);
@@ -386,6 +590,7 @@ impl RoutedReader {
     /// leaves the fetch in flight, and returns `None`.
     fn read(&mut self, at_end: AtEnd) -> Result<Option<Records>> {
         let partition = self.partition.clone();
+        self.steps.clear();
         loop {
             let from = self.position;
             let step = partition.with_intact_replica(|log| self.read_replica(log))?;
@@ -436,6 +641,7 @@ impl RoutedReader {
         self.fetch = None;
         let has_moved = self.position != reader.next_offset();
         self.position = reader.next_offset();
+        self.steps.append(&mut reader.steps);
         self.replaced_to = self.replaced_to.max(reader.replaced_to());
         self.local = Some(reader);
         Ok(match records {
@@ -492,6 +698,7 @@ impl RoutedReader {
             let added = batch.and_then(|batch| {
                 if !fetched.aborted.iter().any(|aborted| aborted.has(batch)) {
                     builder.push(batch)?;
+                    self.steps.extend(TransactionStep::of(batch));
                 }
                 Ok(batch)
             });

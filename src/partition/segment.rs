@@ -1,6 +1,6 @@
 //! The public description of a segment.
 
-use super::{Partition, Reader, Target};
+use super::{Partition, Reader};
 use crate::Result;
 use crate::log::{SegmentFacts, lookup};
 use crate::record::Timestamp;
@@ -50,9 +50,7 @@ impl Partition {
     /// `Unavailable` if this broker of a cluster has no replica. `Unsupported` through a
     /// connection, because Kafka's protocol knows no segments.
     pub fn segments(&self) -> Result<Vec<Segment>> {
-        if let Target::Routed(routed) = &self.0
-            && routed.is_connected()
-        {
+        if self.is_connected() {
             bail!(
                 Unsupported,
                 "only a broker with the files of {} knows its segments, and this one is connected \

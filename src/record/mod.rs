@@ -37,7 +37,7 @@ pub use owned::{OwnedRecord, OwnedRecordIter};
 pub(crate) use sealed::{BatchRules, Condition, SealedBatch};
 pub use transaction::Isolation;
 
-pub(crate) use transaction::{AbortedTransaction, Marker, Outcome};
+pub(crate) use transaction::{AbortedTransaction, Marker, Outcome, TransactionStep};
 
 use crate::Result;
 use decode::{headers, headers_end};

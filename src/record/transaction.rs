@@ -53,3 +53,38 @@ impl AbortedTransaction {
             && self.offsets.contains(&batch.base_offset())
     }
 }
+
+/// A batch of a transaction that a reader has passed. Decoded records do not show this.
+#[derive(Clone, Debug)]
+pub(crate) enum TransactionStep {
+    Records {
+        producer_id: i64,
+        offsets: Range<u64>,
+    },
+    End {
+        marker: Marker,
+        offset: u64,
+    },
+}
+
+impl TransactionStep {
+    /// `None` if the batch is part of no transaction, or if compaction has emptied it.
+    pub(crate) fn of(batch: BatchRef<'_>) -> Option<Self> {
+        let offset = batch.base_offset();
+        match batch.transactional_producer() {
+            Some(_) if batch.count() == 0 => None,
+            Some(producer_id) => Some(Self::Records {
+                producer_id,
+                offsets: offset..batch.next_offset(),
+            }),
+            None => batch.marker().map(|marker| Self::End { marker, offset }),
+        }
+    }
+
+    pub(crate) fn offsets(&self) -> Range<u64> {
+        match self {
+            Self::Records { offsets, .. } => offsets.clone(),
+            Self::End { offset, .. } => *offset..*offset + 1,
+        }
+    }
+}

@@ -12,7 +12,7 @@ use crate::coordinator::CommittedOffset;
 use crate::error::unless;
 use crate::partition::Partition;
 use crate::receipt::Durability;
-use crate::record::{Batch, OwnedRecord, Timestamp};
+use crate::record::{Batch, Isolation, OwnedRecord, Timestamp, TransactionStep};
 use crate::topic::Topic;
 use crate::topology::{Checkpoint, InputPosition, Moment, Outlook, StateForm, checkpoints_topic};
 use crate::{Error, ErrorKind, Result};
@@ -25,6 +25,8 @@ use std::time::Duration;
 pub(super) const RESULT_BYTES_MAX: usize = 8 << 20;
 /// A read counts as this many steps of a turn, so that a turn also ends if it only reads.
 const STEPS_PER_READ: u64 = 100;
+/// The check of a state counts as one step for this many of its bytes.
+const CHECKED_BYTES_PER_STEP: u64 = 256;
 /// A join checks the partitions of its first keys, and then of one in [`KEY_CHECK_INTERVAL`].
 const KEY_CHECKS_AT_START: u64 = 4096;
 const KEY_CHECK_INTERVAL: u64 = 61;
@@ -205,14 +207,23 @@ impl<S: State> Task<S> {
         let mut sent_count = 0;
         // The offsets without records since the last result that was found.
         let mut removed_count = 0;
-        for records in log
-            .read(next_offset.max(start))
-            .level(Durability::Durable)
-            .until(end)
-        {
-            for record in &records? {
-                removed_count += record.offset() - next_offset;
+        // An open transaction of another producer must not hide the results behind it.
+        let reader = log.read(next_offset.max(start)).level(Durability::Durable);
+        let mut reader = reader.isolation(Isolation::ReadUncommitted);
+        loop {
+            let records = reader.next_before(end)?;
+            // A marker has an offset and no record, but nothing was removed there.
+            let is_marker = |step: &&TransactionStep| matches!(step, TransactionStep::End { .. });
+            let markers = reader.steps().iter().filter(is_marker);
+            let mut markers = markers.map(|marker| marker.offsets().start).peekable();
+            for record in records.iter().flatten() {
+                let passed = std::iter::from_fn(|| markers.next_if(|it| *it < record.offset()));
+                removed_count += record.offset() - next_offset - passed.count() as u64;
                 next_offset = record.offset() + 1;
+                if reader.is_transactional(record.offset()) {
+                    // Results are never part of a transaction, so this can only be a copy.
+                    continue;
+                }
                 let source = Source::of(&record).filter(|source| source.task == self.outbox.task());
                 let index = source.and_then(|source| numbers.binary_search(&source.number()).ok());
                 // Results are sent in order. If a result number skips more results than records
@@ -223,6 +234,13 @@ impl<S: State> Task<S> {
                     sent_count = index + 1;
                     removed_count = 0;
                 }
+            }
+            for offset in markers {
+                removed_count += offset - next_offset;
+                next_offset = offset + 1;
+            }
+            if records.is_none() {
+                break;
             }
         }
         removed_count += end.saturating_sub(next_offset);
@@ -342,6 +360,9 @@ impl<S: State> Task<S> {
             } else if let Some((place, arrival)) = record {
                 self.handle(place, arrival, functions)?;
                 result.record_count += 1;
+                if functions.checks_states {
+                    result.cost += self.operator.take_checked_bytes() / CHECKED_BYTES_PER_STEP;
+                }
             } else {
                 if let Some(time) = self.inputs.held_back_time() {
                     self.await_timers(time);

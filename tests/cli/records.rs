@@ -287,3 +287,27 @@ fn compressed_records_are_read_like_others() {
         assert!(parts.contains("order number 499"), "{parts}");
     }
 }
+
+#[test]
+fn consume_does_not_end_inside_a_committed_transaction() -> annals::Result<()> {
+    let (_dir, data) = with_topic("orders");
+    let broker = Broker::open(&data)?;
+    let orders = broker.topic("orders")?;
+    let producer = |id| broker.transactional_producer(id).buffer_bytes(0).build();
+    let (mut first, mut second) = (producer("1")?, producer("2")?);
+    let (mut transfer, mut import) = (first.begin()?, second.begin()?);
+    transfer.send(&orders, Record::new("a"))?;
+    import.send(&orders, Record::new("b"))?;
+    transfer.send(&orders, Record::new("c"))?;
+    transfer.commit()?;
+    let consumed = run(&data, "consume orders");
+    assert!(
+        consumed.err.contains("open transaction"),
+        "{}",
+        consumed.err
+    );
+    refused("open-transaction", consumed);
+    import.commit()?;
+    assert_eq!(values(&data, "orders"), "a b c");
+    Ok(())
+}

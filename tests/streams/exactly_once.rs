@@ -84,3 +84,32 @@ fn a_result_keeps_the_headers_of_the_user_and_gets_one_source() {
         [Header::new("annals.source", "p 0 0 42"), headers[0]]
     );
 }
+
+#[test]
+fn results_are_found_behind_an_open_transaction_and_between_markers() -> annals::Result<()> {
+    let bench = killed_after_sending();
+    let (topic, out) = (bench.broker.topic("out")?, bench.log("out", 0));
+    let results = out.read(0).next().unwrap()?;
+    let results: Vec<_> = results.iter().collect();
+    // This stands for a power cut in which the last result is lost. An aborted copy is no result.
+    out.truncate(0)?;
+    let producer = |id| {
+        bench
+            .broker
+            .transactional_producer(id)
+            .buffer_bytes(0)
+            .build()
+    };
+    let (mut first, mut second) = (producer("1")?, producer("2")?);
+    let (mut open, mut aborted) = (first.begin()?, second.begin()?);
+    open.send(&topic, Record::new("open"))?;
+    out.append(&results[..2]).wait()?;
+    aborted.send(&topic, &results[2])?;
+    drop(aborted);
+    producer("2")?;
+
+    drain(&mut start(&bench));
+    open.commit()?;
+    assert_eq!(bench.values("out"), ["open", "a", "b", "c"]);
+    Ok(())
+}

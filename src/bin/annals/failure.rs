@@ -151,6 +151,10 @@ pub const NOT_OUR_FILE: Advice = Advice(
 );
 pub const BACKUP_PLACE: Advice = Advice(1, "name a new directory, or that of an earlier backup");
 pub const BACKUP_IN_USE: Advice = Advice(1, "wait for that process, or name another directory");
+pub const OPEN_TRANSACTION: Advice = Advice(
+    1,
+    "run it again when the transaction has ended, or wait for it with --follow",
+);
 pub const AGAIN: Advice = Advice(1, "run it again");
 pub const BACKUP_OF_CLUSTER: Advice = Advice(1, "build the tool with the feature `cluster`");
 #[cfg(feature = "cluster")]
@@ -329,6 +333,7 @@ pub fn advice_for_cause(error: &annals::Error) -> Option<Advice> {
         | Cause::OnOtherBrokers { .. }
         | Cause::GroupsOfCluster { .. } => OF_CLUSTER,
         Cause::NeedsClusterFeature { .. } => BACKUP_OF_CLUSTER,
+        Cause::OpenTransaction { .. } => OPEN_TRANSACTION,
         Cause::OldBroker { .. } => OLD_BROKER,
         Cause::CannotListen { .. } => ADDRESS,
         _ => return None,

@@ -44,8 +44,9 @@ WHERE is earliest, latest, an offset (digits only), a time such as 2026-01-31T08
 ago such as 15m, 2h or 7d. A time stands for the first record of each partition that has this
 timestamp or a later one.
 
-Without --follow, the command ends where the log ended when it began. The records of one partition
-are in order. --last also merges the partitions by time.
+Without --follow, the command ends where the log ended when it began, or at an open transaction.
+It never ends inside a committed one. The records of one partition are in order. --last also merges
+the partitions by time.
 
 With --group, the command resumes where the group has stopped, and commits what it has printed.
 --from counts only for partitions for which the group has committed nothing. A commit needs the
@@ -316,6 +317,9 @@ impl Consumption<'_> {
     /// Prints some records of each partition. Returns whether there were any.
     fn print_round(&mut self) -> Outcome<bool> {
         let follow = self.options.follow;
+        if follow {
+            self.sources.values().for_each(Source::follow);
+        }
         let end_of = |source: &Source| if follow { u64::MAX } else { source.end };
         let ends: Vec<_> = self
             .sources
@@ -325,6 +329,11 @@ impl Consumption<'_> {
         let mut has_read = false;
         for (number, end) in ends {
             has_read |= self.print_next(number, end)?;
+        }
+        if !follow && self.options.until.is_none() {
+            for source in self.sources.values_mut() {
+                has_read |= source.complete_transaction();
+            }
         }
         Ok(has_read)
     }

@@ -56,6 +56,26 @@ impl Source {
         self.reader = Some(self.log.read(offset).isolation(self.isolation));
     }
 
+    /// Tells the reader that the log is followed. It then pauses at an open transaction, even inside
+    /// a committed one.
+    pub fn follow(&self) {
+        drop(self.reader.as_ref().map(Reader::readable));
+    }
+
+    /// Moves the end further if it has cut a transaction in two. Returns whether it has.
+    pub fn complete_transaction(&mut self) -> bool {
+        let is_inside = self
+            .reader
+            .as_ref()
+            .is_some_and(Reader::is_inside_transaction);
+        if !is_inside || self.next_offset < self.end {
+            return false;
+        }
+        let old_end = std::mem::replace(&mut self.end, self.log.log_end_offset());
+        self.has_synced = None;
+        self.end > old_end
+    }
+
     /// Returns the next records before the offset `end`, if there are any.
     pub fn read(&mut self, end: u64) -> annals::Result<Option<Records>> {
         let records = self.read_at_level(self.read_level, end)?;

@@ -1,16 +1,20 @@
 //! The last value of each key of a topic, in memory.
 
-use crate::partition::{Partition, Reader};
+mod part;
+
+use crate::partition::{Partition, TRANSACTION_WAIT};
 use crate::record::RecordRef;
 use crate::topic::Topic;
 use crate::typed::TypedTopic;
-use crate::{Durability, Error, ErrorKind, Result};
-use std::collections::HashMap;
+use crate::{Error, Result};
+use part::{Part, Progress, Update};
+use std::time::Duration;
 
 /// The last value of each key of a topic, in memory.
 ///
 /// [`update`](Table::update) applies the records that were stored since the last call. Between two
-/// updates, the table does not change. A record without a value removes its key.
+/// updates, the table does not change. A record without a value removes its key. After an
+/// update, the table has each transaction completely or not at all.
 ///
 /// ```
 /// use annals::{BrokerOptions, Compaction, Record, Table, TopicOptions};
@@ -52,18 +56,6 @@ pub struct Table<T: ?Sized = [u8]> {
 /// A value, or why its record does not decode. Plain bytes always decode.
 type Value<T> = Result<Box<T>>;
 type Decode<T> = dyn Fn(&RecordRef<'_>) -> Value<T> + Send + Sync;
-
-/// The keys of one partition.
-struct Part<T: ?Sized> {
-    log: Partition,
-    reader: Reader,
-    /// The last value of each key, and its offset.
-    values: HashMap<Box<[u8]>, (u64, Value<T>)>,
-    /// The start of the log when the records before it were last removed.
-    start: u64,
-    /// The count of truncations when the reader began.
-    truncations: u64,
-}
 
 impl Table {
     /// Reads the whole topic into a new table.
@@ -156,12 +148,12 @@ impl<T: ?Sized> Table<T> {
         let (_, value) = expected
             .into_iter()
             .chain(&self.partitions)
-            .find_map(|part| part.values.get(key))?;
+            .find_map(|part| part.values().get(key))?;
         Some(value)
     }
 
     fn entries(&self) -> impl Iterator<Item = Result<(&[u8], &T)>> {
-        let entries = self.partitions.iter().flat_map(|part| &part.values);
+        let entries = self.partitions.iter().flat_map(Part::values);
         entries.map(|(key, (_, value))| Ok((&**key, value.as_deref().map_err(Error::clone)?)))
     }
 
@@ -169,6 +161,10 @@ impl<T: ?Sized> Table<T> {
     ///
     /// The table then has every record that a receipt has confirmed, in a cluster also on another
     /// broker. For that it asks the leaders, and fails with `Unavailable` if one does not respond.
+    ///
+    /// Confirmed records cannot be read while a transaction that began before them is open. The
+    /// call waits for up to two seconds for such transactions. Through a connection to Apache
+    /// Kafka, a transaction may appear in one partition an update earlier than in another.
     ///
     /// If the table was not updated for so long that it has missed tombstones, it is read again
     /// from the start of the topic.
@@ -181,26 +177,72 @@ impl<T: ?Sized> Table<T> {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// As for [`Topic::partition`] and [`Partition::read`]. The next call goes on where this one
-    /// has stopped.
+    /// `Unavailable` with [`Cause::OpenTransaction`](crate::Cause::OpenTransaction) if the wait was
+    /// in vain. Otherwise as for [`Topic::partition`] and [`Partition::read`]. After an error, the
+    /// table is behind, and may have a part of a transaction. The next call goes on from there.
     pub fn update(&mut self) -> Result<()> {
+        self.update_within(TRANSACTION_WAIT)
+    }
+
+    /// Like [`update`](Self::update), and waits for up to `timeout` for open transactions.
+    ///
+    #[doc = example!(table)]
+    /// let mut table = Table::open(&prices)?;
+    /// table.update_within(Duration::from_secs(60))?;
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// As for [`Table::update`].
+    pub fn update_within(&mut self, timeout: Duration) -> Result<()> {
         for number in self.partitions.len() as u32..self.topic.partition_count() {
             self.partitions
                 .push(Part::new(self.topic.partition(number)?));
         }
-        Partition::confirm_offsets(self.partitions.iter().map(|part| &part.log))?;
+        let mut update = Update::new(&*self.decode, timeout);
+        while Self::catch_up(&mut self.partitions, &mut update)? == Progress::Repeat {}
         for (number, part) in (0..).zip(&mut self.partitions) {
-            part.update(&*self.decode)?;
-            if part.start > 0 && !std::mem::replace(&mut self.has_warned, true) {
+            part.finish_update();
+            if part.start() > 0 && !std::mem::replace(&mut self.has_warned, true) {
                 tracing::warn!(
                     topic = self.topic.name(),
                     partition = number,
-                    log_start_offset = part.start,
+                    log_start_offset = part.start(),
                     "records of a table's topic were deleted: keys without a later record are missing"
                 );
             }
         }
         Ok(())
+    }
+
+    /// Reads all partitions, in the two rounds that [`part`] explains.
+    fn catch_up(parts: &mut [Part<T>], update: &mut Update<'_, T>) -> Result<Progress> {
+        update.begin_first_round();
+        parts.iter_mut().for_each(Part::begin_update);
+        let mut progress = Self::read_round(parts, update)?;
+        if progress == Progress::Done && parts.len() > 1 && update.has_commits() {
+            update.begin_second_round();
+            progress = Self::read_round(parts, update)?;
+        }
+        let is_overtaken = parts.iter().any(Part::is_overtaken_by_compaction);
+        Ok(if is_overtaken {
+            Progress::Repeat
+        } else {
+            progress
+        })
+    }
+
+    fn read_round(parts: &mut [Part<T>], update: &mut Update<'_, T>) -> Result<Progress> {
+        Partition::confirm_offsets(parts.iter().map(Part::log))?;
+        // All waits come first. So a transaction that stays open usually leaves the table as it is.
+        let offsets = parts.iter_mut().map(|part| part.wait_for_offsets(update));
+        let offsets = offsets.collect::<Result<Vec<_>>>()?;
+        let mut progress = Progress::Done;
+        for (part, offsets) in parts.iter_mut().zip(offsets) {
+            if part.follow(offsets, update)? == Progress::Repeat {
+                progress = Progress::Repeat;
+            }
+        }
+        Ok(progress)
     }
 
     /// The number of keys that have a value.
@@ -209,7 +251,7 @@ impl<T: ?Sized> Table<T> {
     /// assert_eq!(Table::open(&prices)?.len(), 1);
     #[doc = example!(end)]
     pub fn len(&self) -> usize {
-        self.partitions.iter().map(|part| part.values.len()).sum()
+        self.partitions.iter().map(|part| part.values().len()).sum()
     }
 
     /// Whether no key has a value.
@@ -220,58 +262,6 @@ impl<T: ?Sized> Table<T> {
     #[doc = example!(end)]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
-    }
-}
-
-impl<T: ?Sized> Part<T> {
-    fn new(log: Partition) -> Self {
-        let start = log.known_offsets().start;
-        let reader = log.read(start);
-        Self {
-            truncations: reader.truncations(),
-            reader,
-            log,
-            values: HashMap::new(),
-            start,
-        }
-    }
-
-    fn update(&mut self, decode: &Decode<T>) -> Result<()> {
-        let all = self.log.refresh(Durability::Written)?;
-        let (mut start, mut end) = (all.offset, all.next_offset);
-        loop {
-            match self.reader.next_before(end) {
-                // Compaction may have removed a record in favour of one after `end`. Read that one
-                // too, or the key would be missing.
-                Ok(None) if self.reader.replaced_to() > end => end = self.reader.replaced_to(),
-                Ok(None) if self.reader.truncations() == self.truncations => break,
-                Ok(Some(records)) => {
-                    for record in &records {
-                        match record.key() {
-                            Some(key) if record.is_tombstone() => drop(self.values.remove(key)),
-                            Some(key) => drop(
-                                self.values
-                                    .insert(key.into(), (record.offset(), decode(&record))),
-                            ),
-                            None => {}
-                        }
-                    }
-                }
-                Err(error) if error.kind() != ErrorKind::OutOfRange => return Err(error),
-                // Start again: records were removed before this table has read them, or the log was
-                // truncated. A truncation ahead of the reader counts too, because it may have
-                // removed the only record that compaction had left of a key.
-                Ok(None) | Err(_) => {
-                    *self = Self::new(self.log.clone());
-                    (start, end) = (self.start, self.log.known_offsets().end);
-                }
-            }
-        }
-        if start > self.start {
-            self.values.retain(|_, (offset, _)| *offset >= start);
-            self.start = start;
-        }
-        Ok(())
     }
 }
 
