@@ -5,14 +5,15 @@
 //! `Producers::ensure_continues`), and the client gets a code after which it only retries. Kafka's
 //! answers would be dangerous here:
 //!
-//! - After OUT_OF_ORDER_SEQUENCE_NUMBER, librdkafka raises its epoch, and gives new sequences to the
-//!   unconfirmed batches of all partitions. Those that were stored are then stored again.
+//! - After OUT_OF_ORDER_SEQUENCE_NUMBER, librdkafka raises its epoch, and gives new sequences to
+//!   the unconfirmed batches of all partitions. Those that were stored are then stored again.
 //! - Kafka takes any sequence from a producer that it does not know. librdkafka concludes from this
 //!   success that the earlier batches are stored too, and reports their records as delivered.
 //!
-//! But a gap never closes if the partition has forgotten the producer, or has lost records. A client
-//! retries from its oldest unconfirmed batch on. So if a refused batch keeps coming back, and no
-//! earlier one comes in between, the gap is final. Only then does the batch get Kafka's answer.
+//! But a gap never closes if the partition has forgotten the producer, or has lost records. A
+//! client retries from its oldest unconfirmed batch on. So if a refused batch keeps coming back,
+//! and no earlier one comes in between, the gap is final. Only then does the batch get Kafka's
+//! answer.
 
 use crate::protocol::CLIENT_ID;
 use crate::record::BatchProducer;
