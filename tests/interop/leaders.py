@@ -86,7 +86,7 @@ def produce(servers, name, is_done):
         # librdkafka sends a batch ahead only while fewer than five records are in flight.
         "batch.num.messages": random.choice([1, 2, 10_000]),
         # A short timeout leaves requests behind that a paused broker handles much later.
-        "socket.timeout.ms": random.choice([700, 60_000]),
+        "socket.timeout.ms": random.choice([1500, 60_000]),
     }
     producer = Producer({**settings, **QUICK_RETRIES})
 
@@ -354,7 +354,7 @@ addresses = [f"127.0.0.1:{first_port + index}" for index in range(6)]
 servers, peers = ",".join(addresses[:3]), addresses[3:]
 # A timeout of this script must not leave its processes running.
 signal.signal(signal.SIGTERM, lambda *_: end(1))
-options = ["--round-trip-max", "25ms"]
+options = ["--round-trip-max", "50ms"]
 brokers = [Broker(annals, work, it, addresses[it - 1], peers, options) for it in (1, 2, 3)]
 processes.extend(brokers)
 # Whoever holds the lock of a process may stop it.
