@@ -328,13 +328,23 @@ impl BrokerOptions {
     ///
     /// # Errors
     /// As for [`Broker::open_read_only`].
-    pub fn open_read_only(mut self, path: impl AsRef<Path>) -> Result<Broker> {
-        self.shared.lacks_writer = crate::disk::is_unlocked(path.as_ref());
+    pub fn open_read_only(self, path: impl AsRef<Path>) -> Result<Broker> {
         self.open_read_only_in(Arc::new(RealDirectory::open(path)?))
     }
 
-    pub(crate) fn open_read_only_in(self, directory: Arc<dyn Directory>) -> Result<Broker> {
+    /// Opens the broker in a [`Directory`] for reading, for example on a simulated disk.
+    ///
+    #[doc = example!(disk)]
+    /// let writer = Broker::options().open_in(disk.root())?;
+    /// writer.create_topic("orders", TopicOptions::new())?;
+    /// assert_eq!(Broker::options().open_read_only_in(disk.root())?.topics()?, ["orders"]);
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// As for [`Broker::open_read_only`].
+    pub fn open_read_only_in(mut self, directory: Arc<dyn Directory>) -> Result<Broker> {
         refuse_others(&*directory)?;
+        self.shared.lacks_writer = directory.is_unlocked();
         self.open_with(directory, None)
     }
 

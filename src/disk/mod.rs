@@ -13,8 +13,8 @@ mod real;
 pub(crate) mod sim;
 mod window;
 
+pub(crate) use real::open_files_limit;
 pub use real::{RealDirectory, WriteMode};
-pub(crate) use real::{is_unlocked, open_files_limit};
 #[cfg(feature = "sim")]
 pub use sim::{Fault, Operation, SimDisk};
 pub(crate) use window::{LARGE_PAGE, Reservation, SMALL_PAGE, Window};
@@ -178,6 +178,13 @@ pub trait Directory: fmt::Debug + Send + Sync {
     /// `Locked` if a process, also this one, has locked the directory already. The message names
     /// the process if it is known.
     fn lock(&self) -> Result<Lock>;
+
+    /// Whether it is known that nobody has the [lock](Self::lock). This must not take it.
+    ///
+    /// A reader that finds no writer makes the last records durable itself, and so can return them.
+    fn is_unlocked(&self) -> bool {
+        false
+    }
 }
 
 /// An open file.

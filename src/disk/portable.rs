@@ -64,6 +64,10 @@ pub(super) trait Native: fmt::Debug + Send + Sync + Sized + 'static {
     fn space(&self) -> Result<DiskSpace>;
     fn lock(&self) -> Result<Lock>;
 
+    fn is_unlocked(&self) -> bool {
+        false
+    }
+
     /// `None` if the system has the rules of POSIX.
     fn windows(&self) -> Option<&dyn Windows> {
         None
@@ -339,5 +343,9 @@ impl<N: Native> Directory for Portable<N> {
             }
         }
         Ok(lock)
+    }
+
+    fn is_unlocked(&self) -> bool {
+        self.native.is_unlocked()
     }
 }

@@ -923,7 +923,16 @@ impl Partition {
     }
 
     /// Like [`Partition::repair`], on simulated disks.
-    #[cfg(fuzzing)]
+    ///
+    #[doc = example!(log)]
+    /// log.close()?;
+    /// let copy = SimDisk::new(2);
+    /// assert!(Partition::repair_in(disk.root(), copy.root())?.is_empty());
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// As for [`Partition::repair`].
+    #[cfg(feature = "sim")]
     pub fn repair_in(from: Arc<dyn Directory>, to: Arc<dyn Directory>) -> Result<Vec<Range<u64>>> {
         repair::repair(from, to, &mut |_| {})
     }

@@ -195,7 +195,8 @@ impl PartitionOptions {
     pub fn open_read_only(mut self, path: impl AsRef<Path>) -> Result<Partition> {
         // The writer of a topic's partition locks the directory of its broker.
         let places = [path.as_ref(), &path.as_ref().join("../..")];
-        self.shared.lacks_writer = places.into_iter().all(crate::disk::is_unlocked);
+        let is_unlocked = |place| RealDirectory::open(place).is_ok_and(|it| it.is_unlocked());
+        self.shared.lacks_writer = places.into_iter().all(is_unlocked);
         let (directory, damage) = open_with_journal(path.as_ref())?;
         let partition = self.open_with(directory, None)?;
         // The records in the partition's own files can still be read.

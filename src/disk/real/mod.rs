@@ -143,20 +143,6 @@ impl RealDirectory {
     }
 }
 
-/// Whether it is known that no process has locked the directory at `path`.
-///
-/// Trying the lock would keep a writer out for a moment, so this reads the list of all locks that
-/// Linux has. A writer in another container is missing there.
-pub(crate) fn is_unlocked(path: &Path) -> bool {
-    #[cfg(target_os = "linux")]
-    if let (Ok(status), Ok(locks)) = (rustix::fs::stat(path), fs::read_to_string("/proc/locks")) {
-        // A lock names its file as `major:minor:inode`. Some file systems report other devices.
-        return !locks.contains(&format!(":{} ", status.st_ino));
-    }
-    let _ = path;
-    false
-}
-
 impl Directory for RealDirectory {
     fn path(&self) -> &Path {
         self.0.path()
@@ -212,6 +198,18 @@ impl Directory for RealDirectory {
 
     fn lock(&self) -> Result<Lock> {
         self.0.lock()
+    }
+
+    /// Trying the lock would keep a writer out for a moment, so this reads the list of all locks
+    /// that Linux has. A writer in another container is missing there.
+    #[cfg(target_os = "linux")]
+    fn is_unlocked(&self) -> bool {
+        let Ok(status) = rustix::fs::stat(self.path()) else {
+            return false;
+        };
+        // A lock names its file as `major:minor:inode`. Some file systems report other devices.
+        let inode = format!(":{} ", status.st_ino);
+        fs::read_to_string("/proc/locks").is_ok_and(|locks| !locks.contains(&inode))
     }
 }
 

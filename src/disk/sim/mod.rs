@@ -1180,6 +1180,12 @@ impl Native for SimDirectory {
         }))
     }
 
+    fn is_unlocked(&self) -> bool {
+        let state = self.disk.state.lock();
+        let directory = state.directory(&self.path);
+        directory.is_ok_and(|directory| !state.locked.contains(&directory))
+    }
+
     fn windows(&self) -> Option<&dyn Windows> {
         self.has_windows_rules.then_some(self)
     }
