@@ -439,7 +439,8 @@ impl Consumer {
             let owned = assigned.owner.map(|it| (assigned.partition.clone(), it));
             owned.is_some_and(|owned| assignment.owned.binary_search(&owned).is_err())
         });
-        let unfinished = lost.iter().find(|assigned| assigned.is_behind());
+        // Nobody will repeat the work on a topic that was deleted.
+        let unfinished = lost.iter().find(|it| it.is_behind() && !it.is_gone());
         match unfinished.zip(assignment.late_by) {
             Some((assigned, late_by)) if self.options.auto_commit_every.is_some() => {
                 let limit = self.options.poll_interval_max;
