@@ -277,6 +277,7 @@ pub struct Transaction<'a> {
 }
 
 struct Unwritten {
+    topic: Topic,
     log: Partition,
     batches: Vec<Batch>,
 }
@@ -489,7 +490,7 @@ impl<'a> Transaction<'a> {
             .commit(producer.holder());
         // Only a refusal of the coordinator has a reason.
         ended.map_err(|error| match error.reason() {
-            Some(_) => error,
+            Some(_) => producer.blame_timeout(error),
             None => error.restate(
                 ErrorKind::OutcomeUnknown,
                 format!("the transaction may be committed or not: {error}"),
@@ -572,9 +573,10 @@ impl<'a> Transaction<'a> {
 
     fn push(&mut self, topic: &Topic, partition: u32, record: &Record<'_>) -> Result<()> {
         self.ensure_usable()?;
-        let Unwritten { log, batches } = match self.partitions.entry((topic.id(), partition)) {
+        let Unwritten { log, batches, .. } = match self.partitions.entry((topic.id(), partition)) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(Unwritten {
+                topic: topic.clone(),
                 log: open(&self.producer.options.broker, topic, partition)?,
                 batches: Vec::new(),
             }),
@@ -608,17 +610,10 @@ impl<'a> Transaction<'a> {
             return Ok(());
         }
         let written = self.producer.write(partitions, commits);
-        self.failure = written.err().map(|error| {
-            let message = format!("the transaction is aborted: {error}");
-            match (error.kind(), error.reason()) {
-                // Nothing of it will count, even if the cluster stores it later.
-                (ErrorKind::OutcomeUnknown, _) => error.restate(ErrorKind::Unavailable, message),
-                // A partition cannot tell a timeout from a successor. The next `begin` can.
-                (_, Some(Reason::OldProducerEpoch)) if !self.producer.is_replaced() => {
-                    error.restate(ErrorKind::Conflict, message)
-                }
-                _ => error,
-            }
+        self.failure = written.err().map(|error| match error.kind() {
+            // Nothing of it will count, even if the cluster stores it later.
+            ErrorKind::OutcomeUnknown => aborted(&error, ErrorKind::Unavailable),
+            _ => self.producer.blame_timeout(error),
         });
         self.ensure_usable()
     }
@@ -634,10 +629,14 @@ impl Drop for Transaction<'_> {
 impl TransactionalProducer {
     fn write(
         &mut self,
-        partitions: BTreeMap<PartitionKey, Unwritten>,
+        mut partitions: BTreeMap<PartitionKey, Unwritten>,
         commits: Vec<(Commit, Vec<LogRecords>)>,
     ) -> Result<()> {
         let broker = self.options.broker.clone();
+        // A topic may have been deleted, or a partition closed, while its records were buffered.
+        for ((_, partition), unwritten) in &mut partitions {
+            unwritten.log = open(&broker, &unwritten.topic, *partition)?;
+        }
         self.needs_epoch = true;
         let names = partitions.values().map(|it| it.log.id().clone()).collect();
         let (commits, inputs): (_, Vec<_>) = commits.into_iter().unzip();
@@ -646,7 +645,7 @@ impl TransactionalProducer {
         let mut receipts: Vec<_> = inputs.into_iter().flatten().map(durable).collect();
         broker.transactions().add(self.holder(), names, commits)?;
 
-        for (key, Unwritten { log, batches }) in partitions {
+        for (key, Unwritten { log, batches, .. }) in partitions {
             let condition = broker.transactions().condition(self.holder(), log.id())?;
             let sequence = self.sequences.entry(key).or_default();
             for mut batch in batches {
@@ -665,12 +664,19 @@ impl TransactionalProducer {
         receipts.into_iter().try_for_each(|it| it.wait().map(drop))
     }
 
-    fn is_replaced(&self) -> bool {
-        self.options
-            .broker
-            .transactions()
-            .is_replaced(self.holder())
+    /// Turns the refusal of the producer's epoch into a `Conflict`, unless it has a successor.
+    /// Neither a partition nor Kafka's protocol tells a timeout from a successor.
+    fn blame_timeout(&self, error: Error) -> Error {
+        let backend = self.options.broker.transactions();
+        if error.reason() == Some(Reason::OldProducerEpoch) && !backend.is_replaced(self.holder()) {
+            return aborted(&error, ErrorKind::Conflict);
+        }
+        error
     }
+}
+
+fn aborted(cause: &Error, kind: ErrorKind) -> Error {
+    cause.restate(kind, format!("the transaction is aborted: {cause}"))
 }
 
 /// Opens a partition through `broker`, because only that one will write the markers.

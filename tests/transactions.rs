@@ -515,6 +515,21 @@ fn a_transaction_is_aborted_if_one_of_its_topics_was_deleted() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn buffered_records_are_not_committed_without_their_topic() -> Result<()> {
+    let world = World::create(&SimDisk::new(1), 1)?;
+    let mut producer = world.broker.transactional_producer("a").build()?;
+    let mut transaction = producer.begin()?;
+    transaction.send(&world.broker.topic("left")?, number(1))?;
+    world.broker.delete_topic("left")?;
+    world.broker.create_topic("left", TopicOptions::new())?;
+    assert_eq!(
+        transaction.commit().unwrap_err().kind(),
+        ErrorKind::NotFound
+    );
+    Ok(())
+}
+
 #[cfg(feature = "cluster")]
 #[test]
 fn a_broker_with_an_open_transaction_founds_a_cluster() -> Result<()> {
@@ -557,4 +572,5 @@ also_connected! {
     the_next_owner_waits_for_the_offsets_of_a_transaction,
     a_member_that_has_lost_its_partition_cannot_commit,
     a_transaction_is_aborted_if_one_of_its_topics_was_deleted,
+    buffered_records_are_not_committed_without_their_topic,
 }

@@ -265,9 +265,11 @@ impl TransactionBackend for Transactions {
         Ok(!self.spent_epochs.0.lock().contains(&(id, epoch)))
     }
 
-    /// The protocol has one code for a successor and for a timeout.
-    fn is_replaced(&self, _: Holder<'_>) -> bool {
-        true
+    /// The protocol has one code for a successor and for a timeout. But after a timeout, a broker of
+    /// annals lets the producer abort. Apache Kafka fences the producer in both cases.
+    fn is_replaced(&self, holder: Holder<'_>) -> bool {
+        let aborted = self.end(holder.id, holder.producer, Outcome::Aborted);
+        aborted.is_err_and(|error| error.kind() == ErrorKind::Fenced)
     }
 
     fn add(

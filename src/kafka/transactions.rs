@@ -3,10 +3,12 @@
 //! These are the transactions from before KIP-890. The server does not advertise the feature
 //! `transaction.version`, so clients add each partition before they write to it.
 
+use crate::ErrorKind;
 use crate::coordinator::{
     Commit, CommitEntry, CommitKind, Origin, ProducerEpoch, Status, TransactionAction,
     TransactionState,
 };
+use crate::error::Reason;
 use crate::group::LogRecords;
 use crate::kafka::access::{Operation, Resource};
 use crate::kafka::call::Call;
@@ -28,6 +30,7 @@ use crate::kafka::wire::{
     ListTransactionsResponse, TxnOffsetCommitRequest, TxnOffsetCommitResponse,
     describe_transactions_response, list_transactions_response, to_i32,
 };
+use crate::protocol::CLIENT_ID;
 use crate::receipt::Durability;
 use crate::record::{BatchRef, Outcome, TopicPartition};
 use std::collections::BTreeSet;
@@ -294,7 +297,22 @@ pub(crate) async fn end_txn(call: Call, request: EndTxnRequest) -> EndTxnRespons
         let ProducerCall { coordination, id } =
             ProducerCall::begin(&call, &request.transactional_id).await?;
         let epoch = Some(coordination.epoch);
-        let end = call.broker().end_transaction(&id, producer, outcome, epoch);
+        let end = async {
+            let ended = call.broker().end_transaction(&id, producer, outcome, epoch);
+            match ended.await {
+                // The broker has aborted the transaction already, and the producer has no successor.
+                // So the client of this crate may ask for a new epoch. Others expect to be fenced.
+                Err(error)
+                    if outcome == Outcome::Aborted
+                        && *call.client_id == *CLIENT_ID
+                        && error.kind() == ErrorKind::Conflict
+                        && error.reason() == Some(Reason::OldProducerEpoch) =>
+                {
+                    Ok(())
+                }
+                ended => ended,
+            }
+        };
         coordination.run(end).await
     };
     let error_code = match fencing_code(&call, 2, &end.await) {
