@@ -66,7 +66,24 @@ pub fn any_disk(seed: u64) -> annals::disk::SimDisk {
 ///
 /// `what` says what is counted, for example "crash images of a partition".
 pub fn repeat(what: &str, goal: u64, run: impl Fn(u64) -> u64 + Sync) {
-    repeat_until(what, &goal.to_string(), |done, _| done >= goal, run);
+    repeat_waiting(what, goal, 1, run);
+}
+
+/// The same with several threads for each processor, for a suite that waits more than it computes.
+pub fn repeat_waiting(
+    what: &str,
+    goal: u64,
+    threads_per_processor: usize,
+    run: impl Fn(u64) -> u64 + Sync,
+) {
+    let is_reached = |done, _| done >= goal;
+    repeat_until(
+        what,
+        &goal.to_string(),
+        threads_per_processor,
+        is_reached,
+        run,
+    );
 }
 
 /// The same for a suite whose size is a time.
@@ -74,6 +91,7 @@ pub fn repeat_for(what: &str, seconds: u64, run: impl Fn(u64) -> u64 + Sync) {
     repeat_until(
         what,
         &format!("{seconds}s"),
+        1,
         |_, time| time.as_secs() >= seconds,
         run,
     );
@@ -82,6 +100,7 @@ pub fn repeat_for(what: &str, seconds: u64, run: impl Fn(u64) -> u64 + Sync) {
 fn repeat_until(
     what: &str,
     goal: &str,
+    threads_per_processor: usize,
     is_reached: impl Fn(u64, Duration) -> bool + Sync,
     run: impl Fn(u64) -> u64 + Sync,
 ) {
@@ -124,7 +143,8 @@ fn repeat_until(
     };
     let test = std::thread::current().name().unwrap_or_default().to_owned();
     std::thread::scope(|scope| {
-        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+        for _ in 0..processors * threads_per_processor {
             std::thread::Builder::new()
                 .name(test.clone())
                 .spawn_scoped(scope, work)
