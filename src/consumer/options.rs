@@ -366,7 +366,7 @@ impl ConsumerOptions {
         self
     }
 
-    /// Ends where the partitions end when the consumer is built, as a batch job needs it.
+    /// Ends at the present end of the partitions, as a batch job does.
     ///
     /// The consumer returns each record that was acknowledged before, and none that is sent later.
     /// That is the same with a directory, in a cluster and over a connection. Then it

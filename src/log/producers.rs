@@ -349,7 +349,7 @@ impl Producer {
 ///
 /// A retry that comes later than its producer's expiry or eviction would be stored again. This
 /// recognizes it, for a sixth of the memory of a producer. It is not a part of [`Producers`], so it
-/// is neither stored nor replicated, and does not keep compaction from removing batches.
+/// is only in the memory of this log, and does not keep compaction from removing batches.
 #[derive(Default)]
 pub(super) struct ForgottenBatches(VecDeque<(BatchProducer, Range<u64>)>);
 
