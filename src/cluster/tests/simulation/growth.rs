@@ -6,7 +6,7 @@ use crate::settings::TopicDefinition;
 /// The version and the rack with which each broker is started next.
 #[derive(Default)]
 pub(super) struct Deployment {
-    /// The brokers that have the previous version, which supports one level less.
+    /// The brokers that have an earlier version, which cannot add shards.
     pub(super) old: BTreeSet<u32>,
     /// Those of `old` that have never had the present version. They keep the level from rising.
     never_upgraded: BTreeSet<u32>,
@@ -44,7 +44,11 @@ impl Deployment {
     }
 
     pub(super) fn level(&self, number: u32) -> u32 {
-        LEVEL - u32::from(self.old.contains(&number))
+        if self.old.contains(&number) {
+            GROWTH_LEVEL - 1
+        } else {
+            LEVEL
+        }
     }
 
     pub(super) fn upgrade(&mut self, number: u32) {
