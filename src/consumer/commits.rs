@@ -55,9 +55,9 @@ impl Commits {
         *self.partial.get_mut() = None;
     }
 
-    /// Notes that the program has moved a position, which replaces an offset that it has chosen.
-    pub(super) fn note_seek(&mut self, partition: &TopicPartition) {
-        if let Some(partial) = self.partial.get_mut() {
+    /// Forgets that the program has chosen the offset of a partition, after a seek or its loss.
+    pub(super) fn forget_partial(&self, partition: &TopicPartition) {
+        if let Some(partial) = &mut *self.partial.lock() {
             partial.partitions.remove(partition);
         }
     }

@@ -639,7 +639,7 @@ impl Consumer {
         assigned.seek(start)?;
         assigned.unfinished = Default::default();
         assigned.must_commit = true;
-        self.commits.note_seek(&assigned.partition);
+        self.commits.forget_partial(&assigned.partition);
         Ok(())
     }
 

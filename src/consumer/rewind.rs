@@ -211,6 +211,7 @@ impl Consumer {
 
     /// Notes that the consumer is losing a partition, whose position it cannot send afterwards.
     pub(super) fn note_loss(&self, assigned: &Assigned) {
+        self.commits.forget_partial(&assigned.partition);
         if self.options.can_join_transactions() && assigned.progress.uncovered_from().is_some() {
             self.link.lock().refusal = Some(error!(
                 Fenced,
