@@ -384,6 +384,10 @@ impl Pass {
         let upkeep = log.lock_upkeep_for_write()?;
         let (state, last_purge) = (upkeep.state.get(), upkeep.compaction.purged);
         drop(upkeep);
+        // A truncation makes a compacted segment the active one, and a pass reads only complete ones.
+        if state.purge_to > deleted_to {
+            complete_segment_of(log, state.purge_to - 1)?;
+        }
         let (mut clean_bytes, mut dirty_bytes, mut end) = (0, 0, 0);
         let stable_end = stable_end(log);
         let mut until_old_enough = None;

@@ -331,3 +331,17 @@ fn hidden_files_that_a_crash_has_left_are_erased() -> Result<()> {
     assert_eq!(offsets(&log)?, [0]);
     broker.close()
 }
+
+#[test]
+fn a_tombstone_goes_although_the_log_was_truncated_behind_it() -> Result<()> {
+    let options = TopicOptions::new().compaction(Compaction::ByKey(HOUR));
+    let (customers, broker, log) = Customers::new(options)?;
+    log.append([Record::tombstone().key(SECRET)]).wait()?;
+    log.append([Record::new("a lane").key("carol")]).wait()?;
+    log.compact()?;
+    log.truncate(3)?;
+    assert!(customers.has_secret());
+    customers.pass(&broker, 3);
+    assert!(!customers.has_secret());
+    Ok(())
+}
