@@ -731,8 +731,10 @@ fn a_backup_has_what_is_only_in_the_journal() -> Result<()> {
     for _ in 0..2 {
         flush_all(&restored, &restored.topic("t")?, "b")?;
     }
-    let error = bench.broker.backup_in(target.after_power_cut().root());
-    assert!(error.unwrap_err().to_string().contains("journal"));
+    for _ in 0..20 {
+        let refused = bench.broker.backup_in(target.after_power_cut().root());
+        assert_eq!(refused.unwrap_err().kind(), ErrorKind::AlreadyExists);
+    }
     Ok(())
 }
 
