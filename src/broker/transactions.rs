@@ -260,20 +260,31 @@ impl Broker {
     pub(super) fn recover_transactions(&self) {
         let local = &self.inner.transactions;
         local.is_unread.store(true, Ordering::Release);
-        let is_abandoned =
-            |it: &TransactionState| it.status != Status::Open || it.origin == Origin::Broker;
         // After an error, the timers try again and report it.
-        let abandoned = self.read_transactions(|all| {
-            let abandoned = all.unfinished().filter(|(_, it)| is_abandoned(it));
-            Vec::from_iter(abandoned.map(|(id, it)| (id.clone(), it.key())))
+        let unfinished = self.read_transactions(|all| {
+            Vec::from_iter(all.unfinished().map(|(id, it)| (id.clone(), it.clone())))
         });
-        for (id, key) in abandoned.into_iter().flatten() {
-            if let Err(error) = block_on(self.abort_or_finish(&id, key)) {
+        for (id, transaction) in unfinished.into_iter().flatten() {
+            if !self.can_resume(&transaction)
+                && let Err(error) = block_on(self.abort_or_finish(&id, transaction.key()))
+            {
                 self.monitor().failed_once(Activity::Commit, &error);
             }
         }
         local.clone().run();
         self.fill_reserve();
+    }
+
+    /// Whether a client may go on with a transaction that it has opened in the last process.
+    fn can_resume(&self, transaction: &TransactionState) -> bool {
+        // Such a partition may have forgotten that this transaction has lost records.
+        let is_cut = |partition| {
+            let log = self.partition_if_exists(partition).ok().flatten();
+            log.is_some_and(|log| log.has_cut_transaction())
+        };
+        transaction.status == Status::Open
+            && transaction.origin != Origin::Broker
+            && !transaction.partitions.iter().any(is_cut)
     }
 
     /// Lets the timers check each partition that is opened with open transactions. The coordinator

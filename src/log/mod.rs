@@ -180,6 +180,11 @@ impl Log {
         Ok(log)
     }
 
+    /// Whether a deletion has removed records of a transaction that may still be open.
+    pub(crate) fn has_cut_transaction(&self) -> bool {
+        self.lock_upkeep().state.get().has_cut_transaction
+    }
+
     /// Lets the broker check the transactions that a recovery has found open.
     fn announce_open_transactions(&self) {
         if self.bounds.held_back_from().is_some()

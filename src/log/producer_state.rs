@@ -47,6 +47,8 @@ pub(crate) struct ProducerState {
     forgotten: Mutex<ForgottenBatches>,
     /// See [`ProducerState::index_version`].
     index_version: AtomicU32,
+    /// This process has set [`State::has_cut_transaction`], so it can tell when that is over.
+    knows_cut: AtomicBool,
     /// What the file has. `None`: it is missing or of no use.
     saved: Mutex<Option<Saved>>,
 }
@@ -271,6 +273,15 @@ impl Cut {
     pub(super) fn ensure_transactions_stay_whole(&self, log: &Log) -> Result<()> {
         let (current, end) = (log.producer_state.current.lock(), self.end);
         for (producer_id, first) in current.transactions.open() {
+            // The state is rebuilt from the batches that are left. The commit would then succeed,
+            // because nothing shows any more that the transaction has lost records.
+            if first < log.bounds.start() {
+                bail!(
+                    Conflict,
+                    "the transaction that is open since offset {first} has lost records by a \
+                     deletion: abort it before a truncation"
+                );
+            }
             if current.producers.last_offset(producer_id) >= Some(end) {
                 bail!(
                     Conflict,
@@ -468,7 +479,8 @@ impl ProducerState {
     }
 
     /// Forgets the aborted transactions before the start of the log, after that has moved.
-    pub(super) fn note_deletion(&self, start: u64) {
+    pub(super) fn note_deletion(&self, start: u64, cuts_transaction: bool) {
+        self.knows_cut.store(cuts_transaction, Ordering::Release);
         self.current.lock().transactions.forget_before(start);
     }
 }
@@ -585,6 +597,11 @@ pub(super) fn maintain(upkeep: &mut UpkeepGuard<'_>) -> Result<()> {
         && let Some(offset) = this.expired_before(log.time())
     {
         this.forget_before(offset);
+    }
+    let start = log.bounds.start();
+    let is_cut_open = log.bounds.held_back_from().is_some_and(|it| it < start);
+    if !is_cut_open && this.knows_cut.swap(false, Ordering::AcqRel) {
+        upkeep.commit_state(|state| state.has_cut_transaction = false)?;
     }
     let saved = *this.saved.lock();
     let is_recent = saved.is_some_and(|saved| {

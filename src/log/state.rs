@@ -66,6 +66,9 @@ pub(crate) struct State {
     /// The start and the end of the last deleted offsets, if they had only markers and aborted
     /// records. A reader of committed records that is among them has missed nothing.
     pub(crate) skippable: (u64, u64),
+    /// A deletion has removed records of a transaction that may still be open. Only the file
+    /// `producers` says which one, and a crash or a full disk can lose that file.
+    pub(crate) has_cut_transaction: bool,
     /// The log may have batches with a producer id, so opening it includes a replay.
     pub(crate) has_producers: bool,
 }
@@ -313,7 +316,7 @@ impl State {
             self.purged_to,
             self.skippable.0,
             self.skippable.1,
-            0,
+            self.has_cut_transaction.into(),
             0,
             0,
         ];
@@ -334,13 +337,14 @@ impl State {
         };
         let mut state = Self::from_numbers(&numbers);
         // An earlier version of annals changes a copy and leaves the extension as it is.
-        if let Some([generation, tombstones_end, purged_to, from, to, ..]) =
+        if let Some([generation, tombstones_end, purged_to, from, to, is_cut, ..]) =
             parse_block(bytes[1], EXTENSION_MAGIC)?
             && generation == state.generation
         {
             state.tombstones_end = tombstones_end;
             state.purged_to = purged_to;
             state.skippable = (from, to);
+            state.has_cut_transaction = is_cut != 0;
         }
         Ok(Some(state))
     }
@@ -392,6 +396,7 @@ impl State {
                 _ => compacted_to & !PRODUCERS_BIT,
             },
             skippable: (0, 0),
+            has_cut_transaction: false,
             has_producers: compacted_to & PRODUCERS_BIT != 0,
         }
     }

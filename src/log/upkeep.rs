@@ -286,12 +286,14 @@ impl<'a> UpkeepGuard<'a> {
             _ => old_start,
         };
         let records_end = producer_state::records_end(log, old_start..start).unwrap_or(missed_end);
+        let cuts_transaction = log.bounds.held_back_from().is_some_and(|it| it < start);
         self.commit_state(|state| {
             state.log_start = start;
+            state.has_cut_transaction = cuts_transaction;
             state.skippable = (records_end, start);
         })?;
         log.bounds.advance_start(start);
-        log.producer_state.note_deletion(start);
+        log.producer_state.note_deletion(start, cuts_transaction);
         if let Some(on_deletion) = log.shared.on_deletion.get() {
             on_deletion(&log.id, missed_end..records_end);
         }

@@ -1515,6 +1515,11 @@ impl Partition {
         }
     }
 
+    /// As [`Log::has_cut_transaction`]. The shards of a cluster know their transactions themselves.
+    pub(crate) fn has_cut_transaction(&self) -> bool {
+        matches!(&self.0, Target::Local(log) if log.has_cut_transaction())
+    }
+
     /// Where an open transaction stops readers of committed records, as far as this process knows.
     pub(crate) fn held_back_from(&self) -> Option<u64> {
         match &self.0 {

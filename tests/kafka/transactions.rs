@@ -266,18 +266,19 @@ fn a_member_that_has_lost_its_generation_adds_no_offsets() {
     assert_eq!(fetch_offset(&mut fixture.client(), true), (0, 1));
 }
 
+fn start(disk: &SimDisk) -> Fixture {
+    let broker = Broker::options().open_in(disk.root()).unwrap();
+    // The records of a transaction are durable all the same.
+    let options = TopicOptions::new().durability(Durability::Written);
+    broker
+        .ensure_topic("orders", options.partitions(2))
+        .unwrap();
+    let server = KafkaServer::bind(&broker, "127.0.0.1:0").unwrap();
+    Fixture { broker, server }
+}
+
 #[test]
 fn a_client_commits_after_a_power_cut() {
-    let start = |disk: &SimDisk| {
-        let broker = Broker::options().open_in(disk.root()).unwrap();
-        // The records of a transaction are durable all the same.
-        let options = TopicOptions::new().durability(Durability::Written);
-        broker
-            .ensure_topic("orders", options.partitions(2))
-            .unwrap();
-        let server = KafkaServer::bind(&broker, "127.0.0.1:0").unwrap();
-        Fixture { broker, server }
-    };
     let disk = SimDisk::new(1);
     let first = start(&disk);
     let mut producer = Producer::new(first.client(), 60_000);
@@ -297,6 +298,26 @@ fn a_client_commits_after_a_power_cut() {
         [Some(3); 2]
     );
     assert_eq!(groups::committed(&mut producer.client), Ok(vec![(0, 2)]));
+}
+
+#[test]
+fn a_restart_does_not_hide_that_a_transaction_has_lost_records() {
+    let disk = SimDisk::new(1);
+    let first = start(&disk);
+    let mut producer = Producer::new(first.client(), 60_000);
+    producer.add(&[0, 1]);
+    assert_eq!([producer.write(0, 0), producer.write(1, 0)], [0, 0]);
+    // The partition cannot store what it knows of its producers.
+    disk.set_budget(disk.used_bytes());
+    let log = first.broker.topic("orders").unwrap().partition(0).unwrap();
+    log.delete_records(3).unwrap();
+
+    let restarted = disk.after_kill();
+    restarted.set_budget(u64::MAX);
+    let second = start(&restarted);
+    producer.client = second.client();
+    assert_eq!(producer.end(true), 90);
+    assert_eq!(settled_count(&second.broker, 1), Some(0));
 }
 
 #[test]

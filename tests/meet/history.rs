@@ -170,7 +170,7 @@ impl World {
                 assert!(round < 100, "{problem}");
                 self.advance(Duration::from_secs(1));
             } else {
-                assert!(start.elapsed() < TIMEOUT, "{problem}");
+                assert!(start.elapsed() < TIMEOUT, "after {round} rounds: {problem}");
                 thread::sleep(Duration::from_millis(round.min(100)));
                 self.advance(Duration::from_millis(10 * round.min(10)));
                 self.program.maintain();

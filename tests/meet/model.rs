@@ -501,6 +501,13 @@ impl Model {
                     panic!("{place:?} begins at {start}, so record {id} is deleted too early");
                 };
                 self.effects.note(cause, place.topic);
+                // A restart aborts all transactions of a partition in which one has lost records.
+                if entry.transaction.is_some() {
+                    let all = self.transactions.iter_mut();
+                    for transaction in all.filter(|it| it.places.contains(&place)) {
+                        transaction.is_threatened = true;
+                    }
+                }
             }
         }
         log.start = log.start.max(start);

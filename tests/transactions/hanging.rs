@@ -88,6 +88,25 @@ fn a_truncation_does_not_split_a_transaction() -> Result<()> {
 }
 
 #[test]
+fn a_truncation_does_not_hide_that_a_transaction_has_lost_records() -> Result<()> {
+    let world = World::create(&SimDisk::new(1), 1)?;
+    let (right, log) = (world.broker.topic("right")?, world.log(RIGHT)?);
+    let mut producer = world.unbuffered("a")?;
+    let mut transaction = producer.begin()?;
+    transaction.send(&right, number(1))?;
+    log.append([number(2)]).wait()?;
+    log.append([number(3)]).wait()?;
+    log.delete_records(1)?;
+    assert_eq!(log.truncate(2).unwrap_err().kind(), ErrorKind::Conflict);
+    assert_eq!(
+        transaction.commit().unwrap_err().kind(),
+        ErrorKind::Conflict
+    );
+    assert_eq!(log.truncate(2)?, 2);
+    Ok(())
+}
+
+#[test]
 fn the_broker_aborts_a_hanging_transaction_also_on_a_full_disk() -> Result<()> {
     for is_full in [false, true] {
         let disk = with_hanging_transaction()?;
