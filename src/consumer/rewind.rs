@@ -11,7 +11,7 @@
 //!    could cover a record whose results were aborted.
 //!
 //! The consumer goes back in its next poll, and not at the abort. So a program can repeat a
-//! transaction with the records that it still has.
+//! transaction with the records that it still has. That ends with any poll, also an empty one.
 
 use super::Consumer;
 use super::assigned::{Assigned, Sleeper};
@@ -117,6 +117,8 @@ struct LinkState {
     producer: Option<(Arc<Aborts>, u64)>,
     /// Counts the polls that have returned records, or the deliveries of a stream.
     poll_count: u64,
+    /// Counts each time that a poll has looked for records, whatever it has found.
+    look_count: u64,
     /// From the first poll that has returned records to the start of the last poll.
     poll_times: Option<Range<Instant>>,
     /// A transaction that has not ended has positions of the consumer.
@@ -132,6 +134,7 @@ struct LinkState {
 /// What an aborted transaction had. Only one with the same can repeat it.
 struct Abort {
     poll_count: u64,
+    look_count: u64,
     offsets: BTreeMap<TopicPartition, u64>,
 }
 
@@ -153,6 +156,7 @@ impl Link {
                 state.discarded_polls = state.poll_count;
                 state.abort.get_or_insert(Abort {
                     poll_count: state.poll_count,
+                    look_count: state.look_count,
                     offsets: BTreeMap::new(),
                 });
             }
@@ -163,6 +167,16 @@ impl Link {
     /// The number of the last poll that has returned records.
     pub(super) fn last_poll(&self) -> Option<u64> {
         Some(self.lock().poll_count).filter(|count| *count > 0)
+    }
+
+    /// Notes that a poll looks for records, and returns the state.
+    fn count_look(&self) -> MutexGuard<'_, LinkState> {
+        let mut state = self.lock();
+        state.look_count += 1;
+        if let Some(times) = &mut state.poll_times {
+            times.end = Instant::now();
+        }
+        state
     }
 
     /// Counts a poll that returns records, and returns its number.
@@ -222,12 +236,18 @@ impl Consumer {
         }
     }
 
+    /// Notes a poll that returns before it could go back. The program may drop its records then.
+    #[cold]
+    pub(super) fn note_interrupted_poll(&self) {
+        // In a forked child, nobody would release the lock.
+        if self.options.broker.check_process().is_ok() {
+            drop(self.link.count_look());
+        }
+    }
+
     /// Goes back if a transaction was aborted. Each poll does this first.
     pub(super) fn follow_transactions(&mut self) -> Result<()> {
-        let mut state = self.link.lock();
-        if let Some(times) = &mut state.poll_times {
-            times.end = Instant::now();
-        }
+        let mut state = self.link.count_look();
         let is_aborted = state.abort.take().is_some();
         if is_aborted {
             // The program may still have records from a poll beside a failing `commit_async`. They
@@ -323,8 +343,9 @@ pub(crate) struct Inputs {
 struct Input {
     link: Arc<Link>,
     sleeper: Arc<Sleeper>,
-    /// That of the consumer when the transaction last got its positions.
+    /// The counts of the consumer when the transaction last got its positions.
     poll_count: u64,
+    look_count: u64,
     offsets: BTreeMap<TopicPartition, (u64, Arc<Mutex<Marks>>)>,
 }
 
@@ -384,12 +405,13 @@ impl Inputs {
                 link: consumer.link.clone(),
                 sleeper: consumer.sleeper.clone(),
                 poll_count: 0,
+                look_count: 0,
                 offsets: BTreeMap::new(),
             });
             self.consumers.len() - 1
         });
         let input = &mut self.consumers[index];
-        input.poll_count = state.poll_count;
+        (input.poll_count, input.look_count) = (state.poll_count, state.look_count);
         for entry in &commit.entries {
             let (partition, offset) = (entry.partition.clone(), entry.committed.offset.offset);
             let marks = &consumer.partitions[consumer.find(&partition)?]
@@ -465,7 +487,8 @@ impl LinkState {
         };
         let is_in_doubt = |it: &Assigned| it.progress.marks.lock().in_doubt.is_some();
         let mut offsets = offsets.into_iter().flatten();
-        let is_repetition = abort.poll_count == self.poll_count
+        let is_repetition = (abort.poll_count, abort.look_count)
+            == (self.poll_count, self.look_count)
             && offsets.all(|(partition, it)| abort.offsets.get(partition) == Some(&it.offset))
             && !consumer.partitions.iter().any(is_in_doubt);
         if !is_repetition {
@@ -529,6 +552,7 @@ impl Input {
         state.discarded_polls = state.discarded_polls.max(poll_count);
         state.abort.get_or_insert(Abort {
             poll_count,
+            look_count: self.look_count,
             offsets,
         });
         drop(state);

@@ -261,6 +261,82 @@ fn a_poll_beside_an_async_commit_that_fails_skips_nothing() -> Result<()> {
 }
 
 #[test]
+fn an_empty_poll_beside_an_async_commit_that_fails_skips_nothing() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let options = Broker::options().maintenance(Maintenance::Manual);
+    let copier = Copier::new(options.open_in(disk.root())?, 1, 2)?;
+    let unbuffered = copier.broker.transactional_producer("copier");
+    let mut producer = unbuffered.buffer_bytes(0).build()?;
+    let mut consumer = copier.member().build()?;
+    let doomed = copier.broker.create_topic("doomed", TopicOptions::new())?;
+    let mut transaction = copier.begin(&mut producer, &consumer.poll(NOW)?)?;
+    transaction.send(&doomed, Record::new("x"))?;
+    copier.broker.delete_topic("doomed")?;
+    transaction.send_positions(&consumer)?;
+
+    // The commit waits at its first sync until the next poll has returned.
+    let (resume, resumed) = std::sync::mpsc::channel::<()>();
+    let resumed = std::sync::Mutex::new(resumed);
+    disk.on_sync(move || {
+        let _ = resumed.lock().unwrap().recv();
+    });
+    let receipt = transaction.commit_async();
+    let records = consumer.poll(NOW)?;
+    drop(resume);
+    receipt.wait().unwrap_err();
+    let _ = copier.copy(&mut producer, &consumer, &records);
+    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+    assert_eq!(copier.copied(), [0, 1]);
+    Ok(())
+}
+
+#[test]
+fn a_poll_that_is_woken_after_an_abort_skips_nothing() -> Result<()> {
+    for has_positions in [true, false] {
+        let copier = Copier::new(manual(), 1, 4)?;
+        let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+        let mut transaction = copier.begin(&mut producer, &consumer.poll_now()?)?;
+        if has_positions {
+            transaction.send_positions(&consumer)?;
+        }
+        drop(transaction);
+        consumer.wakeup().wake();
+        let records = consumer.poll(NOW)?;
+        assert!(records.is_empty());
+        let _ = copier.copy(&mut producer, &consumer, &records);
+        assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+        assert_eq!(copier.copied(), Vec::from_iter(0..4));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_stopped_stream_does_not_commit_what_was_aborted() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 1)?;
+    let mut producer = copier.producer()?;
+    let mut stream = copier.member().transactional(&producer).stream()?;
+    let delivery = stream.poll(LONG)?.unwrap();
+    let mut transaction = producer.begin()?;
+    transaction.send(&copier.copies, delivery.to_ref())?;
+    delivery.ack();
+    stream.stopper().wake();
+    assert!(stream.iter().next().is_none());
+    transaction.send_acks(&mut stream)?;
+    drop(transaction);
+
+    // The next round of the loop gets no records.
+    assert!(stream.iter().next().is_none());
+    let mut transaction = producer.begin()?;
+    let _ = transaction.send_acks(&mut stream);
+    let _ = transaction.commit();
+    stream.close()?;
+    let mut consumer = copier.member().build()?;
+    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+    assert_eq!(copier.copied(), [0]);
+    Ok(())
+}
+
+#[test]
 fn a_commit_that_fails_at_any_sync_neither_skips_nor_doubles() -> Result<()> {
     let mut errors = Vec::new();
     for count in 0..8 {
