@@ -243,13 +243,15 @@ impl<T: ?Sized> Part<T> {
         }
         self.forget_before(offsets.start);
         let is_unfinished = |it: &Pending<T>| it.marker.is_none() && it.first_offset < end;
-        if !self.pending.iter().any(is_unfinished) {
-            return Ok(Progress::Done);
-        }
-        // Their records could be read, so their markers are stored by now.
-        Partition::confirm_offsets([&self.log])?;
-        let markers_end = self.log.refresh(Durability::Written)?.next_offset;
+        // The transactions that begin before `read_to` have their markers before `markers_end`.
+        let (mut read_to, mut markers_end) = (0, 0);
         while let Some(index) = self.pending.iter().position(is_unfinished) {
+            if self.pending[index].first_offset >= read_to {
+                // Its records could be read, so its marker is stored by now.
+                read_to = self.reader.next_offset();
+                Partition::confirm_offsets([&self.log])?;
+                markers_end = self.log.refresh(Durability::Written)?.next_offset;
+            }
             if self.reader.next_offset() >= markers_end {
                 // The marker was lost, for example in a repair. No later update would find it.
                 self.apply(index);

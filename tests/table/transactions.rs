@@ -2,9 +2,12 @@
 
 use crate::connect::or_connected;
 use annals::{Broker, Cause, ErrorKind, Record, Result, Table, Topic, TopicOptions};
-use annals::{Records, TransactionalProducer};
+use annals::{Format, Records, TransactionalProducer};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Mutex, mpsc};
 use std::time::Duration;
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 fn open(partitions: u32) -> Result<(Broker, Topic)> {
     let broker = or_connected(Broker::options().open_in_memory()?);
@@ -93,6 +96,53 @@ fn a_table_shows_whole_transactions_of_busy_producers() -> Result<()> {
         );
         writers.into_iter().try_for_each(|it| it.join().unwrap())
     })
+}
+
+/// Calls a function with each value that a table decodes.
+struct OnDecode<F>(F);
+
+impl<F: Fn(&[u8]) + Send + Sync> Format<()> for OnDecode<F> {
+    fn encode(&self, _: &()) -> Result<Vec<u8>, BoxError> {
+        unreachable!("the test sends bytes")
+    }
+
+    fn decode(&self, value: &[u8]) -> Result<(), BoxError> {
+        self.0(value);
+        Ok(())
+    }
+}
+
+#[test]
+fn a_table_reads_all_of_a_transaction_that_it_has_waited_for() -> Result<()> {
+    let (broker, topic) = open(1)?;
+    let (mut short, mut long) = (unbuffered(&broker, "short")?, unbuffered(&broker, "long")?);
+    let (mut short, mut long) = (short.begin()?, long.begin()?);
+    let log = topic.partition(0)?;
+    log.append([Record::new("plain").key("a")]).wait()?;
+    short.send(&topic, Record::new("short").key("b"))?;
+    long.send(&topic, Record::new("long").key("c"))?;
+    wait_for_end(&topic, 3)?;
+
+    let (read, was_read) = mpsc::channel();
+    let (resume, resumed) = mpsc::channel::<()>();
+    let resumed = Mutex::new(resumed);
+    let typed = topic.typed_with(OnDecode(move |_: &[u8]| {
+        let _ = read.send(());
+        let _ = resumed.lock().unwrap().recv();
+    }));
+    let table = std::thread::spawn(move || Table::open_typed(&typed));
+    // The marker of the short transaction comes after the update has begun. To get there, the
+    // table has to wait for the long one, which then grows.
+    was_read.recv().unwrap();
+    short.commit()?;
+    drop(resume);
+    let _ = was_read.recv_timeout(Duration::from_secs(5));
+    long.send(&topic, Record::new("long").key("d"))?;
+    long.send(&topic, Record::new("long").key("e"))?;
+    long.commit()?;
+    let table = table.join().unwrap()?;
+    assert_eq!(table.latest("c")?, table.latest("e")?);
+    Ok(())
 }
 
 #[test]
