@@ -508,9 +508,10 @@ impl Log {
         let batch = BatchRef::framed(framed);
         if batch.producer().is_some() {
             let time = writer.active().map_or(0, |active| active.last_append());
-            self.producer_state.note_locked(self, batch, time);
+            self.producer_state.publish_locked(self, batch, time);
+        } else {
+            self.bounds.advance_end_locked(next_offset);
         }
-        self.bounds.advance_end_locked(next_offset);
         Ok(Some(next_offset))
     }
 

@@ -378,16 +378,23 @@ impl ProducerState {
         self.forgotten.lock().find(batch)
     }
 
-    /// Notes a batch that was written at `time`. The caller holds the writer lock, and has not
-    /// published the new end yet. Otherwise a reader could take an open transaction for committed.
-    pub(super) fn note_locked(&self, log: &Log, batch: BatchRef<'_>, time: u32) {
+    /// Notes a batch that was written at `time`, and publishes the new end. The caller holds the
+    /// writer lock.
+    ///
+    /// A transaction is published as open before its first batch is, and until after its marker is.
+    /// So a reader never takes an open one for committed, and finds the marker of each other one.
+    pub(super) fn publish_locked(&self, log: &Log, batch: BatchRef<'_>, time: u32) {
         debug_assert!(self.is_used() && log.bounds.end() == batch.base_offset());
         let mut current = self.current.lock();
         let evicted = current.note(batch, time);
         if !evicted.is_empty() {
             self.forgotten.lock().add(evicted);
         }
-        if batch.is_transactional() {
+        if batch.is_transactional() && !batch.is_control() {
+            log.bounds.set_first_open(current.transactions.first_open());
+        }
+        log.bounds.advance_end_locked(batch.next_offset());
+        if batch.is_control() {
             log.bounds.set_first_open(current.transactions.first_open());
         }
     }
