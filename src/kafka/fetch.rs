@@ -162,6 +162,9 @@ impl Read {
             level: topic.options().read_level,
             isolation,
         };
+        // After a crash, records that the client has read count as durable only after a new sync.
+        // The high watermark must not fall behind them meanwhile.
+        sync_before(call, &partition, limits.level, from).await?;
         let read = |from| call.read(partition.fetch(from, limits), topic, &partition);
         let mut fetched = read(from).await?;
         for _ in 0..EMPTY_READS_MAX {
@@ -360,9 +363,21 @@ async fn acknowledged_offsets(
 ) -> Answer<Offsets> {
     let level = topic.options().read_level;
     // With acks=1, a lone broker acknowledges records before they are visible at this level.
+    sync_before(call, &partition, level, u64::MAX).await?;
+    call.read(partition.offsets(query, level), topic, &partition)
+        .await
+}
+
+/// Waits until a lone broker shows the records before `offset` that it has, if `level` needs a sync.
+async fn sync_before(
+    call: &Call,
+    partition: &Partition,
+    level: Durability,
+    offset: u64,
+) -> Answer<()> {
     if !call.broker().is_replicated()
         && level == Durability::Durable
-        && let Some(last) = partition.log_end_offset().checked_sub(1)
+        && let Some(last) = offset.min(partition.log_end_offset()).checked_sub(1)
         && last >= partition.durable_offset()
     {
         let mut ends = Ends::default();
@@ -374,8 +389,7 @@ async fn acknowledged_offsets(
             refuse!(REQUEST_TIMED_OUT, "the partition is still being synced");
         }
     }
-    call.read(partition.offsets(query, level), topic, &partition)
-        .await
+    Ok(())
 }
 
 /// A client asks this after a change of the leader, to find records that it has read and that are

@@ -421,3 +421,21 @@ fn a_closed_broker_sends_its_clients_away() {
     client.send(12, &metadata("orders"));
     assert!(client.is_closed());
 }
+
+#[test]
+fn the_high_watermark_stays_ahead_of_a_client_after_a_crash() {
+    let disk = SimDisk::new(1);
+    let options = Broker::options().maintenance(Maintenance::Manual);
+    let broker = options.clone().open_in(disk.root()).unwrap();
+    let orders = broker.create_topic("orders", TopicOptions::new()).unwrap();
+    // To recovery, a record whose mark was lost looks like one that was never synced.
+    let log = orders.partition(0).unwrap();
+    let record = Record::new("a");
+    let appended = log.append_with(annals::Durability::Written, [record]);
+    appended.wait().unwrap();
+
+    let broker = options.open_in(disk.after_kill().root()).unwrap();
+    let server = KafkaServer::bind(&broker, "127.0.0.1:0").unwrap();
+    let fetched = Client::connect(server.address()).fetch("orders", 0, 1);
+    assert_eq!((fetched.error_code, fetched.high_watermark), (0, 1));
+}
