@@ -47,8 +47,6 @@ pub(crate) struct ProducerState {
     forgotten: Mutex<ForgottenBatches>,
     /// See [`ProducerState::index_version`].
     index_version: AtomicU32,
-    /// This process has set [`State::has_cut_transaction`], so it can tell when that is over.
-    knows_cut: AtomicBool,
     /// What the file has. `None`: it is missing or of no use.
     saved: Mutex<Option<Saved>>,
 }
@@ -486,8 +484,7 @@ impl ProducerState {
     }
 
     /// Forgets the aborted transactions before the start of the log, after that has moved.
-    pub(super) fn note_deletion(&self, start: u64, cuts_transaction: bool) {
-        self.knows_cut.store(cuts_transaction, Ordering::Release);
+    pub(super) fn note_deletion(&self, start: u64) {
         self.current.lock().transactions.forget_before(start);
     }
 }
@@ -607,7 +604,9 @@ pub(super) fn maintain(upkeep: &mut UpkeepGuard<'_>) -> Result<()> {
     }
     let start = log.bounds.start();
     let is_cut_open = log.bounds.held_back_from().is_some_and(|it| it < start);
-    if !is_cut_open && this.knows_cut.swap(false, Ordering::AcqRel) {
+    // The broker sets this hook when it has ended the transactions of its last process.
+    let is_recovered = log.shared.on_open_transactions.get().is_some();
+    if upkeep.state.get().has_cut_transaction && is_recovered && !is_cut_open {
         upkeep.commit_state(|state| state.has_cut_transaction = false)?;
     }
     let saved = *this.saved.lock();

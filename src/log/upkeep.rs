@@ -293,7 +293,7 @@ impl<'a> UpkeepGuard<'a> {
             state.skippable = (records_end, start);
         })?;
         log.bounds.advance_start(start);
-        log.producer_state.note_deletion(start, cuts_transaction);
+        log.producer_state.note_deletion(start);
         if let Some(on_deletion) = log.shared.on_deletion.get() {
             on_deletion(&log.id, missed_end..records_end);
         }

@@ -392,9 +392,12 @@ impl History {
         let site = world.site.clone();
         let delay = Duration::from_micros(world.random.u64(..2000));
         let choice = world.random.u64(..4);
+        if fault == Feature::LostResponse && world.mode == Mode::Connected {
+            site.lose_response(choice);
+        }
         let cause = move || {
             if fault == Feature::LostResponse {
-                return site.lose_response(choice);
+                return site.lose_messages(index);
             }
             if fault == Feature::FullDisk {
                 let disk = site.disk(index);
@@ -429,6 +432,7 @@ impl History {
         });
         let world = &mut self.world;
         self.readers.expect_lost_partitions(world);
+        world.site.lose_no_response();
         world.is_troubled = false;
         if fault == Feature::PowerCut && world.mode == Mode::Connected {
             world.model.cut_power();

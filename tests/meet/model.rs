@@ -102,6 +102,8 @@ pub struct Log {
     /// A truncation or the removal of a tombstone may send readers back to the start.
     pub may_rewind: bool,
     pub was_truncated: bool,
+    /// Records of a transaction were deleted. A restart may then abort all that write here.
+    has_cut_transaction: bool,
 }
 
 /// How far a reader is.
@@ -436,9 +438,10 @@ impl Model {
         }
         for transaction in &mut self.transactions {
             let may_lose = |id: &Id| self.entries[*id].deletable_by.is_some();
-            if self.time >= transaction.expires_at || transaction.entries.iter().any(may_lose) {
-                transaction.is_threatened = true;
-            }
+            let is_cut = |place: &Place| self.logs[place].has_cut_transaction;
+            transaction.is_threatened |= self.time >= transaction.expires_at
+                || transaction.entries.iter().any(may_lose)
+                || transaction.places.iter().any(is_cut);
         }
     }
 
@@ -501,13 +504,7 @@ impl Model {
                     panic!("{place:?} begins at {start}, so record {id} is deleted too early");
                 };
                 self.effects.note(cause, place.topic);
-                // A restart aborts all transactions of a partition in which one has lost records.
-                if entry.transaction.is_some() {
-                    let all = self.transactions.iter_mut();
-                    for transaction in all.filter(|it| it.places.contains(&place)) {
-                        transaction.is_threatened = true;
-                    }
-                }
+                log.has_cut_transaction |= entry.transaction.is_some();
             }
         }
         log.start = log.start.max(start);

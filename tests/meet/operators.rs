@@ -233,6 +233,8 @@ impl History {
         model.threaten_transactions(place.topic);
         let log = model.log(place);
         log.end = end.min(from);
+        // The whole batch goes, also if it begins before the start of the log.
+        log.start = log.start.min(log.end);
         log.durable_end = log.end;
         log.stable_end = 0;
         log.was_truncated = true;

@@ -242,13 +242,22 @@ impl Site {
         self.with(index, |server| server.is_silent.store(false, SeqCst));
     }
 
-    /// Loses the next response of the server but `skipped` ones, or for a moment all that a broker
-    /// of a cluster sends.
+    /// Cancels the loss of a response that has not come.
+    pub fn lose_no_response(&self) {
+        if let Some(proxy) = &self.proxy {
+            proxy.state.countdown.store(0, SeqCst);
+        }
+    }
+
+    /// Loses the next response of the server but `skipped` ones.
     pub fn lose_response(&self, skipped: u64) {
         if let Some(proxy) = &self.proxy {
-            return proxy.state.countdown.store(skipped + 1, SeqCst);
+            proxy.state.countdown.store(skipped + 1, SeqCst);
         }
-        let index = skipped as usize % self.servers.len();
+    }
+
+    /// Loses for a moment all that a broker sends to the others of its cluster.
+    pub fn lose_messages(&self, index: usize) {
         self.with(index, |server| server.is_silent.store(true, SeqCst));
         thread::sleep(Duration::from_millis(20));
         self.with(index, |server| server.is_silent.store(false, SeqCst));
