@@ -411,7 +411,8 @@ impl Inputs {
             self.consumers.len() - 1
         });
         let input = &mut self.consumers[index];
-        (input.poll_count, input.look_count) = (state.poll_count, state.look_count);
+        input.poll_count = state.poll_count;
+        input.look_count = state.look_count;
         for entry in &commit.entries {
             let (partition, offset) = (entry.partition.clone(), entry.committed.offset.offset);
             let marks = &consumer.partitions[consumer.find(&partition)?]

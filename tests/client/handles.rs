@@ -349,7 +349,7 @@ fn a_handle_notices_what_other_processes_do() -> Result<()> {
 fn a_connection_knows_no_segments() -> Result<()> {
     let served = Broker::options().open_in_memory()?;
     let server = annals::kafka::KafkaServer::bind(&served, "127.0.0.1:0")?;
-    let broker = Broker::connect(&server.address().to_string())?;
+    let broker = Broker::connect(server.address().to_string())?;
     let log = broker
         .create_topic("orders", TopicOptions::new())?
         .partition(0)?;

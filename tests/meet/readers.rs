@@ -540,7 +540,10 @@ impl Follower for Group {
         self.abandon(&mut world.model);
         let records = match self.consumer.poll(poll_timeout(world)) {
             Ok(records) => records,
-            Err(error) => return Ok(tolerate_in_group(world, Self::KIND, &error)),
+            Err(error) => {
+                tolerate_in_group(world, Self::KIND, &error);
+                return Ok(());
+            }
         };
         for record in &records {
             see(world, Self::KIND, &record);
@@ -642,8 +645,8 @@ struct Copier {
 }
 
 enum Input {
-    Consumer(Consumer),
-    Stream(RecordStream),
+    Consumer(Box<Consumer>),
+    Stream(Box<RecordStream>),
 }
 
 impl Input {
@@ -680,9 +683,9 @@ impl Copier {
             .buffer_bytes(world.choose(&[1, 1 << 20]))
             .build()?;
         let input = match world.random.u32(..3) {
-            0 => Input::Consumer(options.build()?),
-            1 => Input::Consumer(options.transactional(&producer).build()?),
-            _ => Input::Stream(options.transactional(&producer).stream()?),
+            0 => Input::Consumer(options.build()?.into()),
+            1 => Input::Consumer(options.transactional(&producer).build()?.into()),
+            _ => Input::Stream(options.transactional(&producer).stream()?.into()),
         };
         Ok(Self {
             input,

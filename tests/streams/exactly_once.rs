@@ -104,7 +104,7 @@ fn results_are_found_behind_an_open_transaction_and_between_markers() -> annals:
     let (mut open, mut aborted) = (first.begin()?, second.begin()?);
     open.send(&topic, Record::new("open"))?;
     out.append(&results[..2]).wait()?;
-    aborted.send(&topic, &results[2])?;
+    aborted.send(&topic, results[2])?;
     drop(aborted);
     producer("2")?;
 
