@@ -156,7 +156,7 @@ pub(crate) enum Command {
         partition: u32,
         before: u64,
         /// The same for the markers of transactions, if that is further.
-        #[serde(default, skip_serializing_if = "is_zero")]
+        #[cfg_attr(feature = "cluster", serde(default, skip_serializing_if = "is_zero"))]
         markers_before: u64,
     },
     /// Creates a topic. `settings` is the content of its file.
@@ -206,6 +206,7 @@ pub(crate) enum Command {
 }
 
 /// Lets serde leave out a field that earlier versions do not have.
+#[cfg(feature = "cluster")]
 fn is_zero(offset: &u64) -> bool {
     *offset == 0
 }
