@@ -597,7 +597,9 @@ impl Pass {
             let is_kept = |record: &RecordRef<'_>| !is_aborted && !self.removes(record);
             let kept_count = records.iter().filter(is_kept).count();
             let kept = records.iter().filter(is_kept);
-            let last_tombstone = kept.filter(|record| record.is_tombstone()).last();
+            // A later pass notes the tombstones behind an open transaction, unless they are aborted.
+            let tombstones = kept.filter(|it| it.is_tombstone() && it.offset() < self.end);
+            let last_tombstone = tombstones.last();
             let tombstones_end = last_tombstone.map_or(0, |record| record.offset() + 1);
             let remains = rewrite.remains_before(batch);
             let is_unused =

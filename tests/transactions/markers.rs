@@ -124,6 +124,28 @@ fn a_purge_of_markers_invalidates_no_position() -> Result<()> {
 }
 
 #[test]
+fn the_tombstone_of_an_aborted_transaction_invalidates_no_position() -> Result<()> {
+    let mut shop = Shop::new()?;
+    let log = shop.log()?;
+    for key in ["apple", "pear"] {
+        log.append([Record::new("1").key(key)]).wait()?;
+    }
+    shop.broker
+        .reset_group_offsets("audit", [(("stock", 0), 1)])?;
+    let mut transaction = shop.producer.begin()?;
+    transaction.send(&shop.topic, Record::tombstone().key("apple"))?;
+    log.compact()?;
+    transaction.abort()?;
+    shop.clock.advance(2 * DAY);
+    shop.broker.maintain();
+    shop.purge()?;
+    let options = shop.broker.consumer().group("audit").assign([("stock", 0)]);
+    let mut consumer = options.reset_below_start(Reset::Error).build()?;
+    assert_eq!(consumer.poll(Duration::ZERO)?.len(), 1);
+    Ok(())
+}
+
+#[test]
 fn a_group_that_has_read_a_tombstone_does_not_miss_it() -> Result<()> {
     let mut shop = Shop::new()?;
     shop.commit(Record::new("7").key("a"))?;
