@@ -878,7 +878,7 @@ impl Broker {
         self.delete(name)
     }
 
-    fn delete(&self, name: &str) -> Result<()> {
+    pub(crate) fn delete(&self, name: &str) -> Result<()> {
         self.backend().delete_topic(self, name)
     }
 

@@ -349,6 +349,25 @@ impl Settings {
         Ok(inputs)
     }
 
+    /// Deletes the empty topic of checkpoints that a crash has left before the process was defined,
+    /// if the inputs have gained partitions since.
+    fn discard_unfit_checkpoints(&self) -> Result<()> {
+        let name = checkpoints_topic(&self.name);
+        let count = self
+            .input_topics(false)?
+            .iter()
+            .map(Topic::partition_count)
+            .max();
+        if let Some(topic) = unless(ErrorKind::NotFound, self.broker.topic(&name))?
+            && Some(topic.partition_count()) < count
+            && !self.broker.is_process(&self.name)?
+            && topic.is_unused()?
+        {
+            unless(ErrorKind::NotFound, self.broker.delete(&name))?;
+        }
+        Ok(())
+    }
+
     /// Stores the definition of the process, and creates its checkpoints if it is new.
     fn define(&self, is_stateful: bool) -> Result<()> {
         let Self { broker, name, .. } = self;

@@ -245,6 +245,7 @@ impl<'f, S: State> Process<'f, S> {
     /// Joins the group, and makes the process known to the broker.
     pub(super) fn new(settings: Settings, mut functions: Functions<'f, S>) -> Result<Self> {
         functions.grace = settings.grace;
+        settings.discard_unfit_checkpoints()?;
         settings.input_topics(functions.is_stateful())?;
         let signal = Arc::new(Signal::default());
         let membership = Membership::join(&settings, &signal)?;

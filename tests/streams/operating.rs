@@ -171,6 +171,21 @@ fn a_process_whose_checkpoints_are_gone_refuses_to_run_until_it_is_deleted() {
 }
 
 #[test]
+fn a_crash_during_the_first_start_does_not_fix_the_count_of_partitions() {
+    let bench = Bench::new(&[("in", 1)]);
+    drop(start(&bench).unwrap());
+    bench.broker.close().unwrap();
+    // The topic of checkpoints was created, and the process was not defined yet.
+    let root = bench.disk.root();
+    root.remove_directory("__annals.processes").unwrap();
+    let bench = bench.after_kill();
+    let grow = |options: annals::TopicOptions| options.partitions(2);
+    bench.broker.alter_topic("in", grow).unwrap();
+    bench.send("in", "k", "1", 0);
+    assert_eq!(drain(&mut start(&bench).unwrap()), 1);
+}
+
+#[test]
 fn changes_that_would_break_a_process_need_insisting() {
     let bench = after_first_run();
     let broker = &bench.broker;
