@@ -466,6 +466,12 @@ impl ProducerState {
         self.current.lock().producers.describe_open()
     }
 
+    /// Whether an open transaction has begun before `offset`.
+    pub(super) fn is_open_before(&self, offset: u64) -> bool {
+        let first_open = self.current.lock().transactions.first_open();
+        first_open.is_some_and(|first| first < offset)
+    }
+
     /// The offset for [`ProducerState::forget_before`] at the time `now` of the log's clock.
     /// `None`: nothing is old enough.
     pub(crate) fn expired_before(&self, now: u32) -> Option<u64> {
@@ -602,8 +608,7 @@ pub(super) fn maintain(upkeep: &mut UpkeepGuard<'_>) -> Result<()> {
     {
         this.forget_before(offset);
     }
-    let start = log.bounds.start();
-    let is_cut_open = log.bounds.held_back_from().is_some_and(|it| it < start);
+    let is_cut_open = this.is_open_before(log.bounds.start());
     // The broker sets this hook when it has ended the transactions of its last process.
     let is_recovered = log.shared.on_open_transactions.get().is_some();
     if upkeep.state.get().has_cut_transaction && is_recovered && !is_cut_open {

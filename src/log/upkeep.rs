@@ -286,7 +286,7 @@ impl<'a> UpkeepGuard<'a> {
             _ => old_start,
         };
         let records_end = producer_state::records_end(log, old_start..start).unwrap_or(missed_end);
-        let cuts_transaction = log.bounds.held_back_from().is_some_and(|it| it < start);
+        let cuts_transaction = log.producer_state.is_open_before(start);
         self.commit_state(|state| {
             state.log_start = start;
             state.has_cut_transaction = cuts_transaction;

@@ -311,6 +311,8 @@ fn a_restart_does_not_hide_that_a_transaction_has_lost_records() {
     disk.set_budget(disk.used_bytes());
     let log = first.broker.topic("orders").unwrap().partition(0).unwrap();
     log.delete_records(3).unwrap();
+    // This fails if it finds no space, and must not forget the deletion either way.
+    let _ = log.maintain();
 
     let restarted = disk.after_kill();
     restarted.set_budget(u64::MAX);

@@ -152,6 +152,15 @@ impl World {
         }
     }
 
+    /// The time that a start may add to the age of records. A broker cannot tell a step of the
+    /// clock from time that has passed while it was closed.
+    pub fn closed_time_max(&self) -> Duration {
+        match self.has_stepped_clock {
+            true => 24 * HOUR,
+            false => Duration::ZERO,
+        }
+    }
+
     /// Lets time pass, and does the work that becomes due.
     pub fn advance(&mut self, by: Duration) {
         self.model.time += by;
@@ -328,14 +337,10 @@ impl History {
         }
     }
 
-    /// Goes on after the broker at `HOME` was opened again.
-    pub fn resume(&mut self) {
-        let world = &mut self.world;
-        // A broker cannot tell a step of the clock from time that has passed while it was closed.
-        if world.has_stepped_clock {
-            world.model.time += operators::RETENTION / 4;
-        }
-        world.model.grant_permissions();
+    /// Notes that a broker is about to be opened again.
+    pub fn expect_start(&mut self) {
+        self.world.model.time += self.world.closed_time_max();
+        self.world.model.grant_permissions();
     }
 }
 
@@ -378,7 +383,7 @@ impl History {
         if is_alone && how == Feature::PowerCut {
             world.model.cut_power();
         }
-        self.resume();
+        self.expect_start();
         let world = &mut self.world;
         world.is_troubled = false;
         world.site.open(HOME, disk);
@@ -420,7 +425,7 @@ impl History {
         if index == HOME {
             self.readers.close_read_only(world);
         }
-        self.resume();
+        self.expect_start();
         thread::scope(|scope| {
             scope.spawn(cause);
             let world = &mut self.world;
@@ -456,7 +461,7 @@ impl History {
             trace!(self.world, "Kill, and a start on the full disk");
             let (disk, _) = self.world.site.stop(HOME, Feature::Kill);
             self.stop_program();
-            self.resume();
+            self.expect_start();
             disk.set_budget(budget);
             self.world.site.open(HOME, disk);
             self.world.program = self.world.site.start_program();

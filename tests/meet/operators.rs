@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub const BATCH_BYTES_MAX: usize = 4096;
-pub const RETENTION: Duration = HOUR;
+const RETENTION: Duration = HOUR;
 const TOMBSTONE_AGE: Duration = Duration::from_secs(20 * 60);
 
 /// Repeats a call that has to succeed, while a cluster or a server catches up.
@@ -287,7 +287,7 @@ impl History {
         trace!(world, "    and test it");
         let restored = world.site.options().open_in(disk.root()).unwrap();
         let mut tested = model.clone();
-        tested.time += RETENTION / 4;
+        tested.time += world.closed_time_max();
         tested.grant_permissions();
         tested.observe(&restored).unwrap();
         for topic in 0..TOPICS.len() {
@@ -312,7 +312,7 @@ impl History {
         self.writers.replace_kafka_clients(world);
         world.site.stop_all();
         world.model = Model {
-            time: world.model.time + RETENTION / 2,
+            time: world.model.time + 2 * world.closed_time_max(),
             effects: world.model.effects.clone(),
             ..contents.model
         };
@@ -331,7 +331,7 @@ impl History {
         let (disk, closed) = self.world.site.stop(HOME, Feature::Restart);
         self.world.ok(closed);
         change(&mut self.world, &disk);
-        self.resume();
+        self.expect_start();
         self.world.site.open(HOME, disk);
         self.world.program = self.world.site.start_program();
         self.world.observe();
@@ -352,7 +352,7 @@ impl History {
             let open = |disk: &SimDisk| disk.root().open_directory(TOPICS[topic]).unwrap();
             replace_files(&*open(&backup.disk), &*open(disk)).unwrap();
             world.model.restore_topic(topic, &old);
-            world.model.time += RETENTION / 2;
+            world.model.time += world.closed_time_max();
         });
         self.world.model.effects.note(Feature::RestoreTopic, topic);
         self.readers.reset_groups_of(&mut self.world, topic);
