@@ -260,13 +260,16 @@ impl History {
 
     fn step(&mut self) {
         use Feature::*;
+        // Those that are listed twice often find that they cannot act.
         const RARE: &[Feature] = &[
             Truncate,
             Recreate,
             DiskLimit,
+            DiskLimit,
             Backup,
             Backup,
             Restore,
+            RestoreTopic,
             RestoreTopic,
             Repair,
             ResetGroup,

@@ -35,8 +35,8 @@ use features::{Coverage, Mode};
 use history::History;
 use support::size;
 
-/// With this many histories, each pair of features meets many times.
-const HISTORIES_FOR_ALL_PAIRS: u64 = 500;
+/// With this many histories, even the rarest pair of features has to meet.
+const HISTORIES_FOR_ALL_PAIRS: u64 = 1_000;
 
 fn run(mode: Mode, what: &str, goal: u64, threads_per_processor: usize) {
     let coverage = Coverage::default();
@@ -67,6 +67,6 @@ fn all_features_meet_through_a_connection() {
 
 #[test]
 fn all_features_meet_in_a_cluster() {
-    let goal = size(2, 12, 1_000);
+    let goal = size(2, 6, 1_000);
     run(Mode::Cluster, "histories in a cluster", goal, 6);
 }

@@ -223,8 +223,10 @@ impl Model {
         });
         self.log(place).pending.push(id);
         if let Some(number) = transaction {
-            self.transactions[number].entries.push(id);
-            self.transactions[number].places.insert(place);
+            let transaction = &mut self.transactions[number];
+            transaction.entries.push(id);
+            transaction.places.insert(place);
+            transaction.is_threatened |= self.logs[&place].has_cut_transaction;
         }
         id
     }
