@@ -350,7 +350,9 @@ impl<'a> Transaction<'a> {
     /// If a transaction of this producer is aborted, also by a drop or a failed commit, the next
     /// poll goes back to the first record that is not committed. So a loop can log an error, and go
     /// on. It must not keep records of earlier polls then. Before that poll, the program can also
-    /// repeat the transaction with the records that it has.
+    /// repeat the transaction with the records that it has. No poll goes back before the offset of
+    /// a [`seek`](Consumer::seek): to commit a part of a poll, use
+    /// [`send_offsets`](Self::send_offsets), and seek after the commit.
     ///
     /// After `OutcomeUnknown`, the consumer waits until the offsets of its group show the outcome.
     ///
@@ -454,7 +456,8 @@ impl<'a> Transaction<'a> {
     ///   partition.
     /// - `Conflict`: the [timeout](TransactionOptions::timeout) is over, `disk_bytes_max` has
     ///   deleted some of the records, or the consumer is no member and its group has members.
-    ///   Also if the consumer has returned records after the transaction got its positions.
+    ///   Also if the consumer has returned records after the transaction got its positions, or if
+    ///   only some of several consumers were polled since an abort.
     /// - `NotFound`: a topic was deleted.
     /// - `TooLarge`: the transaction has too many partitions or offsets.
     /// - `NoSpace`, `Poisoned`, `Io`, `Closed`: as for [`Partition::append`].

@@ -11,7 +11,8 @@
 //!    could cover a record whose results were aborted.
 //!
 //! The consumer goes back in its next poll, and not at the abort. So a program can repeat a
-//! transaction with the records that it still has. That ends with any poll, also an empty one.
+//! transaction with the records that it still has. That ends with any poll, also an empty one, and
+//! also one of another consumer in the transaction.
 
 use super::Consumer;
 use super::assigned::{Assigned, Sleeper};
@@ -346,6 +347,10 @@ struct Input {
     /// The counts of the consumer when the transaction last got its positions.
     poll_count: u64,
     look_count: u64,
+    /// The consumer had an abort to go back for, and was not polled since.
+    can_repeat: bool,
+    /// The positions cover records of that aborted transaction.
+    is_repeated: bool,
     offsets: BTreeMap<TopicPartition, (u64, Arc<Mutex<Marks>>)>,
 }
 
@@ -406,6 +411,8 @@ impl Inputs {
                 sleeper: consumer.sleeper.clone(),
                 poll_count: 0,
                 look_count: 0,
+                can_repeat: state.can_repeat(),
+                is_repeated: state.abort.is_some() && has_uncovered(consumer),
                 offsets: BTreeMap::new(),
             });
             self.consumers.len() - 1
@@ -424,8 +431,28 @@ impl Inputs {
         Ok((commit, records))
     }
 
-    /// Fails if a consumer has returned records since the transaction last got its positions.
+    /// Fails if the transaction repeats an aborted one for some consumers, and others were polled
+    /// meanwhile. The program has gone on then, and may have dropped the aborted records.
+    fn ensure_whole_repetition(&self) -> Result<()> {
+        let mut result = Ok(());
+        if self.consumers.iter().any(|input| !input.can_repeat) {
+            for input in self.consumers.iter().filter(|input| input.is_repeated) {
+                let error = error!(
+                    Conflict,
+                    "an earlier transaction has failed, and only some of the consumers were polled \
+                     since: poll each consumer before a transaction gets its positions"
+                );
+                input.link.lock().refusal = Some(error.clone());
+                result = Err(error);
+            }
+        }
+        result
+    }
+
+    /// Fails if a consumer has returned records since the transaction last got its positions, or
+    /// if the positions could cover records without results.
     pub(crate) fn ensure_complete(&self) -> Result<()> {
+        self.ensure_whole_repetition()?;
         let is_behind = |input: &Input| input.poll_count != input.link.lock().poll_count;
         // The inputs of a detached commit were checked before it began.
         if self.aborts.is_some() && self.consumers.iter().any(is_behind) {
@@ -475,6 +502,12 @@ impl LinkState {
         }
     }
 
+    /// Whether a transaction was aborted, and the consumer was not polled since.
+    fn can_repeat(&self) -> bool {
+        let counts = (self.poll_count, self.look_count);
+        (self.abort.as_ref()).is_some_and(|abort| (abort.poll_count, abort.look_count) == counts)
+    }
+
     /// Fails if the new positions could cover records whose results are in no transaction, or
     /// could lack records whose results are in this one.
     fn ensure_nothing_is_skipped(
@@ -488,8 +521,7 @@ impl LinkState {
         };
         let is_in_doubt = |it: &Assigned| it.progress.marks.lock().in_doubt.is_some();
         let mut offsets = offsets.into_iter().flatten();
-        let is_repetition = (abort.poll_count, abort.look_count)
-            == (self.poll_count, self.look_count)
+        let is_repetition = self.can_repeat()
             && offsets.all(|(partition, it)| abort.offsets.get(partition) == Some(&it.offset))
             && !consumer.partitions.iter().any(is_in_doubt);
         if !is_repetition {

@@ -138,6 +138,52 @@ fn a_transaction_can_be_repeated_with_the_records_at_hand() -> Result<()> {
 }
 
 #[test]
+fn a_poll_of_one_consumer_after_an_abort_skips_nothing_of_another() -> Result<()> {
+    for order in [[0, 1], [1, 0]] {
+        let copier = Copier::new(manual(), 1, 2)?;
+        let other = copier.broker.create_topic("other", TopicOptions::new())?;
+        append(&other, 0, 2..4);
+        let mut producer = copier.producer()?;
+        let second = copier.broker.consumer().group("h").subscribe(["other"]);
+        let mut consumers = [
+            copier.member().transactional(&producer).build()?,
+            second.transactional(&producer).build()?,
+        ];
+        let mut copy = |consumers: &[Consumer], polls: &[Records], is_aborted| {
+            let mut transaction = producer.begin()?;
+            for record in polls.iter().flatten() {
+                transaction.send(&copier.copies, record)?;
+            }
+            for index in order {
+                transaction.send_positions(&consumers[index])?;
+            }
+            match is_aborted {
+                true => transaction.abort(),
+                false => transaction.commit(),
+            }
+        };
+        let records = consumers[0].poll_now()?;
+        copy(&consumers, &[records], true)?;
+        let records = [consumers[1].poll_now()?];
+        for _ in 0..2 {
+            let refused = copy(&consumers, &records, false);
+            assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
+        }
+        let records = [consumers[0].poll_now()?, consumers[1].poll_now()?];
+        copy(&consumers, &records, false)?;
+        assert_eq!(copier.copied(), Vec::from_iter(0..4));
+
+        // Without a poll in between, a transaction with both consumers can still be repeated.
+        append(&other, 0, [4]);
+        let records = [consumers[1].poll_now()?];
+        copy(&consumers, &records, true)?;
+        copy(&consumers, &records, false)?;
+        assert_eq!(copier.copied(), Vec::from_iter(0..5));
+    }
+    Ok(())
+}
+
+#[test]
 fn an_abort_keeps_a_seek_and_an_explicit_commit() -> Result<()> {
     let copier = Copier::new(manual(), 1, 9)?;
     let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
