@@ -165,9 +165,16 @@ fn isolation_decides_about_open_and_aborted_records() -> annals::Result<()> {
     let mut open = producer.begin()?;
     open.send(&topic, Record::new("open"))?;
     log.append([Record::new("behind")]).wait()?;
+    for args in ["consume t", "consume t --last 1"] {
+        for run in [service.run(args), run(&service.dir.join("data"), args)] {
+            assert_eq!((run.code, &run.out[..]), (Some(0), &b"plain\n"[..]));
+            let warning = "t-0: an open transaction holds back the records from offset 3 on";
+            assert_eq!(run.err.matches(warning).count(), 1, "{args}: {}", run.err);
+        }
+    }
     for (args, printed) in [
-        ("consume t", "plain\n"),
-        ("consume t --last 1", "plain\n"),
+        ("consume t --max 1", "plain\n"),
+        ("consume t --until 3", "plain\n"),
         (
             "consume t --isolation read-uncommitted",
             "aborted\nplain\nopen\nbehind\n",

@@ -301,7 +301,26 @@ impl Consumption<'_> {
                 pause = (pause * 2).min(SLEEP_MAX);
             }
         }
+        self.report_open_transactions()?;
         commits.map_or(Ok(()), |commits| commits.finish(&self.printed, self.out))
+    }
+
+    /// Tells the user of each partition whose output an open transaction has ended early.
+    fn report_open_transactions(&mut self) -> Outcome {
+        if self.options.follow || self.left == 0 {
+            return Ok(());
+        }
+        for (number, source) in &self.sources {
+            if let Some(offset) = source.held_back_from() {
+                self.out.flush()?;
+                warn(format_args!(
+                    "{}-{number}: an open transaction holds back the records from offset {offset} \
+                     on: wait for it with --follow, or see `annals transaction list`",
+                    self.topic.name()
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// The reader of a pipe may use the terminal itself. Records on a terminal show the progress
@@ -380,6 +399,7 @@ impl Consumption<'_> {
             while self.print_next(number, end)? {}
         }
         if !self.options.follow {
+            self.report_open_transactions()?;
             self.sources.clear();
         }
         for source in self.sources.values_mut() {

@@ -76,6 +76,13 @@ impl Source {
         self.end > old_end
     }
 
+    /// The offset at which an open transaction keeps the source from reaching its end.
+    pub fn held_back_from(&self) -> Option<u64> {
+        let is_short = self.isolation == Isolation::ReadCommitted && self.next_offset < self.end;
+        let stable_end = is_short.then(|| self.log.last_stable_offset());
+        stable_end.filter(|offset| *offset < self.end)
+    }
+
     /// Returns the next records before the offset `end`, if there are any.
     pub fn read(&mut self, end: u64) -> annals::Result<Option<Records>> {
         let records = self.read_at_level(self.read_level, end)?;
