@@ -8,7 +8,7 @@ use crate::disk::{Directory, Window};
 use crate::error::unless;
 use crate::log::follow::RETRIES_MAX;
 use crate::log::recovery::Plan;
-use crate::log::state::StateFile;
+use crate::log::state::{State, StateFile};
 use crate::log::transactions::TransactionIndex;
 use crate::log::{Log, LogReader, Shared, SharedOptions};
 use crate::receipt::Durability;
@@ -97,7 +97,7 @@ pub(crate) fn repair(
     };
     survey.read(&from)?;
     let Survey { start, lost, .. } = survey;
-    copy.finish(start)?;
+    copy.finish(start, StateFile::read(from)?.get())?;
     Ok(lost)
 }
 
@@ -562,7 +562,7 @@ impl Copy {
     }
 
     /// Brings everything to the disk. From then on, the copy can be opened.
-    fn finish(self, log_start: u64) -> Result<()> {
+    fn finish(self, log_start: u64, original: State) -> Result<()> {
         // As after a truncation, `last_cut` says that all of it was on the disk.
         let end = self.segment.as_ref().map_or(0, |last| last.next_offset());
         if let Some(last) = self.segment {
@@ -571,7 +571,15 @@ impl Copy {
         }
         let mut state = StateFile::read(self.directory.clone())?;
         state.commit(&*state.open()?, |state| {
-            (state.log_start, state.last_cut) = (log_start, end);
+            state.log_start = log_start;
+            state.last_cut = end;
+            // A group that has committed before a truncation still has to hear of it.
+            state.truncations = original.truncations;
+            state.last_cut_is_loss = original.last_cut_is_loss;
+            if original.truncations > 0 && !original.last_cut_is_loss {
+                state.last_cut = original.last_cut.min(end);
+            }
+            state.has_cut_transaction = original.has_cut_transaction;
             state.has_producers = self.has_producers;
         })?;
         self.directory.remove(&UNFINISHED.to_string())?;

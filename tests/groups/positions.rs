@@ -286,3 +286,32 @@ also_connected! {
     positions_can_be_kept_by_the_program,
     a_reset_to_the_end_is_committed_at_once,
 }
+
+#[test]
+fn a_group_hears_of_a_truncation_also_after_a_repair() -> annals::Result<()> {
+    let disk = SimDisk::new(1);
+    let broker = annals::Broker::options().open_in(disk.root())?;
+    let topic = broker.create_topic("t", annals::TopicOptions::new())?;
+    let append = |count| {
+        (0..count).try_for_each(|_| {
+            let appended = topic.partition(0)?.append([annals::Record::new("a")]);
+            appended.wait().map(drop)
+        })
+    };
+    append(3)?;
+    broker.reset_group_offsets("g", [(("t", 0), 3)])?;
+    topic.partition(0)?.truncate(1)?;
+    append(4)?;
+    broker.close()?;
+
+    let directory = disk.root().open_directory("t")?;
+    directory.rename("0", "damaged")?;
+    let damaged = directory.open_directory("damaged")?;
+    annals::Partition::repair_in(damaged, directory.create_directory("0")?)?;
+    directory.remove_directory("damaged")?;
+    let broker = annals::Broker::options().open_in(disk.root())?;
+    let mut consumer = broker.consumer().group("g").assign([("t", 0)]).build()?;
+    let error = consumer.poll(Duration::ZERO).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::OutOfRange);
+    Ok(())
+}
