@@ -269,7 +269,8 @@ impl TransactionState {
             let error = error!(
                 Conflict,
                 "the transaction was aborted, because it was open for longer than its timeout of \
-                 {:?}, or because another producer is starting with the same transactional id",
+                 {:?}, because records in one of its partitions were deleted, or because another \
+                 producer is starting with the same transactional id",
                 self.timeout
             );
             return Err(error.because(Reason::OldProducerEpoch));
