@@ -350,9 +350,8 @@ impl<'a> Transaction<'a> {
     /// If a transaction of this producer is aborted, also by a drop or a failed commit, the next
     /// poll goes back to the first record that is not committed. So a loop can log an error, and go
     /// on. It must not keep records of earlier polls then. Before that poll, the program can also
-    /// repeat the transaction with the records that it has. No poll goes back before the offset of
-    /// a [`seek`](Consumer::seek): to commit a part of a poll, use
-    /// [`send_offsets`](Self::send_offsets), and seek after the commit.
+    /// repeat the transaction with the records that it has. An abort also takes back a
+    /// [`seek`](Consumer::seek) to one of the records that are not committed, but no other seek.
     ///
     /// After `OutcomeUnknown`, the consumer waits until the offsets of its group show the outcome.
     ///

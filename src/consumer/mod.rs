@@ -631,6 +631,7 @@ impl Consumer {
     ) -> Result<()> {
         self.options.broker.check_process()?;
         let index = self.find(&partition.into())?;
+        let unsettled = self.unsettled(&self.partitions[index]);
         let assigned = &mut self.partitions[index];
         let start = start.into();
         // A time after the last record stands for the end.
@@ -638,6 +639,10 @@ impl Consumer {
             Partition::ask_leaders(&assigned.log)?;
         }
         assigned.seek(start)?;
+        if let Some(offsets) = unsettled {
+            self.keep_unsettled(index, offsets);
+        }
+        let assigned = &mut self.partitions[index];
         assigned.unfinished = Default::default();
         assigned.must_commit = true;
         self.commits.forget_partial(&assigned.partition);

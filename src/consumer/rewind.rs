@@ -5,6 +5,7 @@
 //!
 //! 1. After an abort, the next poll goes back to the first record that is not settled. A record is
 //!    *settled* if a transaction or the program has committed it, or a seek has left it behind.
+//!    A seek within the unsettled records settles none of them.
 //! 2. If it is not known whether a transaction was committed, its partitions wait until the
 //!    offsets of the group tell.
 //! 3. A transaction is refused if its positions could lack a record that the program has got, or
@@ -42,7 +43,7 @@ struct AbortCount {
     times: Option<Range<Instant>>,
 }
 
-/// How far one partition is settled. It begins anew with each seek.
+/// How far one partition is settled. Each seek replaces it.
 #[derive(Default)]
 pub(super) struct Progress {
     marks: Arc<Mutex<Marks>>,
@@ -303,6 +304,28 @@ impl Consumer {
             return Some(progress.marks.lock().settled);
         }
         state.abort.as_ref().and(progress.uncovered_from())
+    }
+
+    /// The records that the program has got, if an abort would still take the consumer back for
+    /// all that are not settled.
+    pub(super) fn unsettled(&self, assigned: &Assigned) -> Option<Range<u64>> {
+        let progress = &assigned.progress;
+        let is_pending = self.options.can_join_transactions()
+            && self.rewinds_to(assigned).is_none()
+            && progress.marks.lock().sent.is_none();
+        let from = progress.uncovered_from().filter(|_| is_pending)?;
+        Some(from..progress.results_end())
+    }
+
+    /// Follows a seek. If it has put back some of the unsettled `offsets`, the program may have
+    /// results for the others, which an abort would lose.
+    pub(super) fn keep_unsettled(&mut self, index: usize, offsets: Range<u64>) {
+        let poll = self.link.lock().poll_count;
+        let assigned = &mut self.partitions[index];
+        if (offsets.start + 1..=offsets.end).contains(&assigned.position) {
+            assigned.progress = Progress::at(offsets.start);
+            assigned.progress.last_poll = Some((poll, offsets.start..assigned.position));
+        }
     }
 
     /// The partitions whose positions a commit stores.
@@ -579,7 +602,8 @@ impl Input {
         let poll_count = self.poll_count;
         if ending == Ending::Committed {
             // If this transaction has repeated an aborted one, nothing is left to go back for.
-            state.abort.take_if(|abort| abort.poll_count == poll_count);
+            let has_all = |abort: &Abort| abort.offsets.keys().all(|it| offsets.contains_key(it));
+            (state.abort).take_if(|abort| abort.poll_count == poll_count && has_all(abort));
             return;
         }
         state.discarded_polls = state.discarded_polls.max(poll_count);

@@ -200,6 +200,34 @@ fn an_abort_keeps_a_seek_and_an_explicit_commit() -> Result<()> {
 }
 
 #[test]
+fn an_abort_takes_back_a_seek_that_has_put_back_a_part_of_the_poll() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 3)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    assert_eq!(seen(&consumer.poll_now()?), [(0, 0), (0, 1)]);
+    let mut transaction = producer.begin()?;
+    consumer.seek(("t", 0), 1)?;
+    transaction.send_positions(&consumer)?;
+    transaction.abort()?;
+    assert_eq!(seen(&consumer.poll_now()?), [(0, 0), (0, 1)]);
+    Ok(())
+}
+
+#[test]
+fn a_transaction_that_repeats_some_partitions_lets_the_others_go_back() -> Result<()> {
+    let copier = Copier::new(manual(), 2, 1)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    assert_eq!(consumer.poll_now()?.len(), 2);
+    let mut transaction = producer.begin()?;
+    transaction.send_positions(&consumer)?;
+    transaction.abort()?;
+    let mut transaction = producer.begin()?;
+    transaction.send_offsets(&consumer, [(("t", 0), 1)])?;
+    transaction.commit()?;
+    assert_eq!(seen(&consumer.poll_now()?), [(1, 0)]);
+    Ok(())
+}
+
+#[test]
 fn a_transaction_for_each_record_does_not_pass_an_aborted_one() -> Result<()> {
     let copier = Copier::new(manual(), 1, 2)?;
     let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
