@@ -96,7 +96,7 @@ impl Clock {
     /// count. A program that runs rarely then keeps records much longer than their
     /// [`Retention::Age`](crate::Retention::Age). With this clock, all that time counts for records
     /// and tombstones, and the closed time for the offsets of groups. If the time of day jumps
-    /// forward by mistake, they are deleted that much earlier.
+    /// forward, by mistake or to correct a step back, they are deleted that much earlier.
     ///
     #[doc = example!(path)]
     /// // This job runs once a month, on a computer with a time server.
