@@ -1172,6 +1172,11 @@ impl Broker {
         self.backend().barrier()
     }
 
+    /// As [`Backend::ensure_replicas_run`].
+    pub(crate) fn ensure_replicas_run(&self) -> Result<()> {
+        self.backend().ensure_replicas_run()
+    }
+
     /// The brokers, and which of them leads each partition. This does not wait for the network.
     pub(crate) fn leaders(&self) -> Result<Leaders> {
         self.backend().leaders()

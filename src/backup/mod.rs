@@ -122,8 +122,8 @@ impl Broker {
     /// - `Corrupt`: what has to be copied is damaged.
     /// - `Conflict`: the broker has deleted or truncated records faster than they could be copied.
     /// - `Unsupported`: the broker belongs to a cluster, and annals was built without that feature.
-    /// - `Unavailable`, `OutcomeUnknown`: most brokers of the cluster do not respond. A broker that
-    ///   is open for reading does not need them.
+    /// - `Unavailable`, `OutcomeUnknown`: most brokers of the cluster do not respond, or a replica of
+    ///   this one has stopped. A broker that is open for reading needs neither.
     /// - `NoSpace`, `TooManyFiles`, `ReadOnly`, `Io`: a file cannot be read or written.
     /// - `Closed`: the broker was closed.
     #[doc(alias = "snapshot")]

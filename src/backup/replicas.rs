@@ -38,7 +38,10 @@ impl Replicas {
     /// Waits until the files have all that the cluster has acknowledged so far, if the broker runs
     /// in this process.
     pub(super) fn catch_up(&self) -> Result<()> {
-        self.broker.barrier()
+        // A replica may stop or resume during the barrier.
+        self.broker.ensure_replicas_run()?;
+        self.broker.barrier()?;
+        self.broker.ensure_replicas_run()
     }
 
     /// Takes a new copy of the catalog. Afterwards, the partitions have all records that its

@@ -81,6 +81,12 @@ pub(crate) trait Backend: PartitionSource {
         Ok(())
     }
 
+    /// Waits for the replicas of this broker that are catching up, and fails if one has stopped. A
+    /// barrier waits for neither.
+    fn ensure_replicas_run(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// The leaders as they were a moment ago. This does not wait for the network.
     fn leaders(&self) -> Result<Leaders>;
 

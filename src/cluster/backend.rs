@@ -4,6 +4,7 @@
 use crate::broker::{Alteration, Backend, Broker, Leaders};
 use crate::cluster::message::{Query, ReadRequest, ReadResponse};
 use crate::cluster::node::Node;
+use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::replicas::poisoned;
 use crate::cluster::types::{
     FIRST_SEQUENCE_LEVEL, PROCESSES_LEVEL, TRANSACTION_START_LEVEL, ensure_reached,
@@ -198,6 +199,35 @@ impl Backend for Handle {
             .collect();
         drop(node);
         receipts.into_iter().try_for_each(Receipt::wait)
+    }
+
+    fn ensure_replicas_run(&self) -> Result<()> {
+        let deadline = Instant::now() + PROPOSAL_TIMEOUT;
+        loop {
+            let node = node(&self.node)?;
+            let all = node.shards.all();
+            for shard in &all {
+                if let Err(error) = shard.ensure_running() {
+                    let number = shard.number;
+                    bail!(
+                        Unavailable,
+                        "the replica of shard {number} has stopped, and may lack records: {error}"
+                    );
+                }
+            }
+            let Some(late) = all.iter().find(|it| !node.shards.has_replica(it.number)) else {
+                return Ok(());
+            };
+            if Instant::now() >= deadline {
+                let number = late.number;
+                bail!(
+                    Unavailable,
+                    "the replica of shard {number} is still catching up"
+                );
+            }
+            drop((all, node));
+            std::thread::sleep(Duration::from_millis(20));
+        }
     }
 
     fn leaders(&self) -> Result<Leaders> {

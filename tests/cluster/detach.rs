@@ -332,3 +332,18 @@ fn shards_that_a_directory_lacks_are_reported_or_taken_from_another_one() -> Res
     assert!(report.partitions.iter().all(|it| it.has_replica));
     assert_filled(&Broker::options().open_in(disk.root())?)
 }
+
+#[test]
+fn a_broker_whose_replica_has_stopped_makes_no_backup() -> Result<()> {
+    let (_network, servers) = three();
+    let orders = servers[0]
+        .broker
+        .create_topic("orders", TopicOptions::new())?;
+    let sick = &servers[1];
+    crate::threads::wait_for("topic", || sick.broker.topic("orders").ok());
+    let fault = annals::disk::Fault::new(annals::disk::Operation::Write);
+    sick.disk.inject(fault.forever());
+    orders.partition(0)?.append([Record::new("42")]).wait()?;
+    assert!(sick.broker.backup_in(SimDisk::new(4).root()).is_err());
+    Ok(())
+}
