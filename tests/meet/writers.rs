@@ -204,7 +204,7 @@ impl Writers {
     pub fn flood(&mut self, world: &mut World) {
         let topic = world.data_topic();
         let settings = world.model.settings[topic];
-        if settings.retention == Retention::Forever || settings.compaction != Default::default() {
+        if settings.retention == Retention::Forever {
             return;
         }
         let place = Place {
