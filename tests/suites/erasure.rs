@@ -336,10 +336,11 @@ fn hidden_files_that_a_crash_has_left_are_erased() -> Result<()> {
 fn a_tombstone_goes_although_the_log_was_truncated_behind_it() -> Result<()> {
     let options = TopicOptions::new().compaction(Compaction::ByKey(HOUR));
     let (customers, broker, log) = Customers::new(options)?;
-    log.append([Record::tombstone().key(SECRET)]).wait()?;
+    let tombstones = ["alice", SECRET].map(|key| Record::tombstone().key(key));
+    log.append(tombstones).wait()?;
     log.append([Record::new("a lane").key("carol")]).wait()?;
     log.compact()?;
-    log.truncate(3)?;
+    log.truncate(4)?;
     assert!(customers.has_secret());
     customers.pass(&broker, 3);
     assert!(!customers.has_secret());
