@@ -233,12 +233,17 @@ impl World {
             .filter(|(offset, ..)| (start..stable_end).contains(offset))
             .cloned()
             .collect();
-        let reader = log.read(start).level(Durability::Written);
-        for records in log.read(start).level(Durability::Written) {
+        // A reader that follows the log pauses at an open transaction, even inside a committed one.
+        let follow = || {
+            let reader = log.read(start).level(Durability::Written);
+            drop(reader.readable());
+            reader
+        };
+        for records in follow() {
             // The disk may have stopped.
             records?;
         }
-        let found = read(reader);
+        let found = read(follow());
         if self.is_compacted {
             assert!(
                 found
