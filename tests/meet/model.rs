@@ -240,6 +240,16 @@ impl Model {
         record.key(&entry.key).header(ID_HEADER, id.to_string())
     }
 
+    /// Notes that an unacknowledged record is sent again. A power cut may have lost its first copy.
+    pub fn send_again(&mut self, id: Id) {
+        let entry = &mut self.entries[id];
+        if entry.presence == Presence::Absent {
+            entry.presence = Presence::Possible;
+            entry.offset = None;
+            self.logs.entry(entry.place).or_default().pending.push(id);
+        }
+    }
+
     pub fn acknowledge(&mut self, id: Id, offset: Option<u64>) {
         let entry = &mut self.entries[id];
         if let Some(offset) = offset {

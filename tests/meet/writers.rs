@@ -699,6 +699,10 @@ impl Writers {
         match &mut self.idempotent {
             Some(producer) if producer.can_repeat(world) => {
                 trace!(world, "send the last batch again");
+                let unacknowledged = producer.last.iter().filter(|it| !it.is_acknowledged);
+                for id in unacknowledged.flat_map(|batch| &batch.ids) {
+                    world.model.send_again(*id);
+                }
                 world.model.effects.note_everywhere(Feature::LostResponse);
                 let result = producer.send_last(world);
                 self.check_idempotent(world, result);
