@@ -308,59 +308,34 @@ fn a_rebalance_between_transactions_is_no_error() -> Result<()> {
 
 #[test]
 fn a_poll_beside_an_async_commit_that_fails_skips_nothing() -> Result<()> {
-    let disk = SimDisk::new(1);
-    let options = Broker::options().maintenance(Maintenance::Manual);
-    let copier = Copier::new(options.open_in(disk.root())?, 1, 6)?;
-    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
-    let doomed = copier.broker.create_topic("doomed", TopicOptions::new())?;
-    let mut transaction = copier.begin(&mut producer, &consumer.poll(NOW)?)?;
-    transaction.send(&doomed, Record::new("x"))?;
-    transaction.send_positions(&consumer)?;
-    copier.broker.delete_topic("doomed")?;
+    // With two records, that poll is empty.
+    for count in [6, 2] {
+        let disk = SimDisk::new(1);
+        let options = Broker::options().maintenance(Maintenance::Manual);
+        let copier = Copier::new(options.open_in(disk.root())?, 1, count)?;
+        let unbuffered = copier.broker.transactional_producer("copier");
+        let mut producer = unbuffered.buffer_bytes(0).build()?;
+        let mut consumer = copier.member().build()?;
+        let doomed = copier.broker.create_topic("doomed", TopicOptions::new())?;
+        let mut transaction = copier.begin(&mut producer, &consumer.poll(NOW)?)?;
+        transaction.send(&doomed, Record::new("x"))?;
+        copier.broker.delete_topic("doomed")?;
+        transaction.send_positions(&consumer)?;
 
-    // The commit waits at its first sync until the next poll has returned.
-    let (resume, resumed) = std::sync::mpsc::channel::<()>();
-    let resumed = std::sync::Mutex::new(resumed);
-    disk.on_sync(move || {
-        let _ = resumed.lock().unwrap().recv();
-    });
-    let receipt = transaction.commit_async();
-    let records = consumer.poll(NOW)?;
-    drop(resume);
-    receipt.wait().unwrap_err();
-    let _ = copier.copy(&mut producer, &consumer, &records);
-    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
-    assert_eq!(copier.copied(), Vec::from_iter(0..6));
-    Ok(())
-}
-
-#[test]
-fn an_empty_poll_beside_an_async_commit_that_fails_skips_nothing() -> Result<()> {
-    let disk = SimDisk::new(1);
-    let options = Broker::options().maintenance(Maintenance::Manual);
-    let copier = Copier::new(options.open_in(disk.root())?, 1, 2)?;
-    let unbuffered = copier.broker.transactional_producer("copier");
-    let mut producer = unbuffered.buffer_bytes(0).build()?;
-    let mut consumer = copier.member().build()?;
-    let doomed = copier.broker.create_topic("doomed", TopicOptions::new())?;
-    let mut transaction = copier.begin(&mut producer, &consumer.poll(NOW)?)?;
-    transaction.send(&doomed, Record::new("x"))?;
-    copier.broker.delete_topic("doomed")?;
-    transaction.send_positions(&consumer)?;
-
-    // The commit waits at its first sync until the next poll has returned.
-    let (resume, resumed) = std::sync::mpsc::channel::<()>();
-    let resumed = std::sync::Mutex::new(resumed);
-    disk.on_sync(move || {
-        let _ = resumed.lock().unwrap().recv();
-    });
-    let receipt = transaction.commit_async();
-    let records = consumer.poll(NOW)?;
-    drop(resume);
-    receipt.wait().unwrap_err();
-    let _ = copier.copy(&mut producer, &consumer, &records);
-    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
-    assert_eq!(copier.copied(), [0, 1]);
+        // The commit waits at its first sync until the next poll has returned.
+        let (resume, resumed) = std::sync::mpsc::channel::<()>();
+        let resumed = std::sync::Mutex::new(resumed);
+        disk.on_sync(move || {
+            let _ = resumed.lock().unwrap().recv();
+        });
+        let receipt = transaction.commit_async();
+        let records = consumer.poll(NOW)?;
+        drop(resume);
+        receipt.wait().unwrap_err();
+        let _ = copier.copy(&mut producer, &consumer, &records);
+        assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+        assert_eq!(copier.copied(), Vec::from_iter(0..count));
+    }
     Ok(())
 }
 
