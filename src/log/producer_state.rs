@@ -729,6 +729,11 @@ fn save(upkeep: &mut UpkeepGuard<'_>) -> Result<()> {
     drop(writer);
     // Otherwise a power cut could lose batches that the snapshot has, and others take their place.
     upkeep.sync()?;
+    if log.producer_state.is_used() {
+        // The snapshot may come from a replay of a file that an unfinished compaction has renamed.
+        // If a power cut brought the old file back, its aborted records would count as committed.
+        upkeep.sync_directory()?;
+    }
     match log.shared.with_files(|| snapshot.write(&*log.directory)) {
         Ok(len) => {
             let growth = len.saturating_sub(log.producer_state.disk_bytes());

@@ -188,6 +188,27 @@ fn aborted_transactions_leave_nothing_in_a_compacted_topic() -> Result<()> {
     Ok(())
 }
 
+/// The next process replays the compacted file, whose name is not durable yet.
+#[test]
+fn a_power_cut_after_a_killed_compaction_shows_no_aborted_record() -> Result<()> {
+    for change_count in 0..40 {
+        let mut shop = Shop::new()?;
+        shop.commit(Record::new("7").key("a"))?;
+        shop.abort(Record::new("8").key("aborted"))?;
+        shop.disk.stop_after(change_count);
+        let _ = shop.log()?.compact();
+        let next = Shop::open(shop.disk.after_kill(), shop.clock.clone())?;
+        // This stores what the log knows of its transactions.
+        next.log()?.delete_records(1)?;
+        for _ in 0..8 {
+            let restarted = Shop::open(next.disk.after_power_cut(), shop.clock.clone())?;
+            let records = restarted.log()?.read(1).next().transpose()?;
+            assert!(records.is_none(), "{change_count}: {records:?}");
+        }
+    }
+    Ok(())
+}
+
 #[test]
 fn a_slow_reader_gets_no_aborted_record_from_a_replaced_file() -> Result<()> {
     let mut shop = Shop::new()?;
