@@ -4,13 +4,19 @@
 
 use super::Broker;
 use crate::Result;
-use crate::coordinator::{Commit, Committed, CommittedOffset, MemberId, Ownership, Subscription};
+use crate::coordinator::{
+    Commit, Committed, CommittedOffset, MemberId, Ownership, Subscription, Transactions,
+};
 use crate::group::{Accepted, Assignment, Group, LogRecords, Member, MemberOptions};
 use crate::record::TopicPartition;
+use crate::wait::sleep_until;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
+
+/// How long a program that asks for an offset waits for a committed transaction to store it.
+const PUBLICATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A group, as one consumer uses it. Only the methods that say so may wait for the network.
 pub(crate) trait GroupBackend: Send + Sync {
@@ -147,6 +153,19 @@ impl GroupBackend for OwnGroup {
     ) -> Result<Option<CommittedOffset>> {
         // If this broker only reads, the writer may have committed more.
         self.broker.loaded_groups()?;
+        // A commit succeeds with its decision, and the offsets of the transaction follow.
+        let ensure_published = || {
+            let read = |all: &Transactions| all.ensure_settled(self.name(), |it| it == partition);
+            self.broker.inner.groups.read_transactions(read)
+        };
+        if ensure_published().is_err() {
+            sleep_until(Some(PUBLICATION_TIMEOUT), |waker| {
+                // This registers the waker.
+                let _ = self.poll_stable_offset(partition, waker);
+                ensure_published().ok()
+            });
+            ensure_published()?;
+        }
         Ok(self.group.committed(partition, topic_id))
     }
 

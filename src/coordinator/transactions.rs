@@ -428,7 +428,7 @@ impl Transactions {
     /// Fails if a transaction that is being committed has an offset of `group` in a partition that
     /// `is_changed` accepts. Its offsets may be published again until it is complete, after an error
     /// or a crash, and would then replace a later change.
-    pub(super) fn ensure_settled(
+    pub(crate) fn ensure_settled(
         &self,
         group: &str,
         is_changed: impl Fn(&TopicPartition) -> bool,
