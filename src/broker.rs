@@ -12,6 +12,7 @@
 //!     join and poll a group, commit   Member, Group
 //! ```
 
+mod aborts;
 mod backend;
 mod groups;
 mod hanging;
@@ -25,6 +26,7 @@ mod safeguards;
 mod transaction_log;
 mod transactions;
 
+pub(crate) use aborts::{Aborts, AbortsById, Report};
 #[cfg(any(feature = "cluster", feature = "client"))]
 pub(crate) use backend::Alteration;
 #[cfg(feature = "cluster")]
@@ -466,6 +468,7 @@ struct Inner {
     groups: Arc<Groups>,
     sweep: Arc<Sweep>,
     transactions: Arc<LocalTransactions>,
+    aborts: AbortsById,
     topology: Topology,
     /// 1 when the broker is closed. Changed under the lock of `topics`.
     closed: Watermark,
@@ -492,6 +495,7 @@ impl Inner {
             backend: OnceLock::new(),
             viewed_cluster: OnceLock::new(),
             topics: Mutex::default(),
+            aborts: AbortsById::default(),
             topology: Topology::default(),
             released: Condvar::new(),
             topics_left: AtomicUsize::new(0),
@@ -1144,6 +1148,10 @@ impl Broker {
     /// The coordinator of this broker's transactional producers.
     pub(crate) fn transactions(&self) -> &dyn TransactionBackend {
         self.backend().transactions()
+    }
+
+    pub(crate) fn aborts(&self) -> &AbortsById {
+        &self.inner.aborts
     }
 
     /// Tells a topic how to open its partitions. Committed offsets are always in the directory.

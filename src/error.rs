@@ -130,6 +130,17 @@ pub enum Cause {
         /// The offset at which the transaction begins.
         offset: u64,
     },
+    /// `Unavailable`: an open transaction has the offset of the group, which is unknown meanwhile.
+    #[error(
+        "{topic}-{partition}: an open transaction has the offset of the group, which cannot be \
+         changed until that ends"
+    )]
+    OffsetInTransaction {
+        /// The name of the topic.
+        topic: String,
+        /// The number of the partition.
+        partition: u32,
+    },
     /// `Corrupt`: a file of a partition or of the journal is damaged.
     #[error("{message}")]
     DamagedFile {
@@ -215,7 +226,9 @@ impl From<Cause> for Error {
             DamagedFile { .. } | DamagedSettings { .. } | UnfinishedBackup { .. } => {
                 ErrorKind::Corrupt
             }
-            OnOtherBrokers { .. } | OpenTransaction { .. } => ErrorKind::Unavailable,
+            OnOtherBrokers { .. } | OffsetInTransaction { .. } | OpenTransaction { .. } => {
+                ErrorKind::Unavailable
+            }
             GroupsOfCluster { .. } | NeedsClusterFeature { .. } | OldBroker { .. } => {
                 ErrorKind::Unsupported
             }

@@ -3,8 +3,8 @@
 //! A transaction keeps its records in memory until it is committed or its buffer is full. So a small
 //! one takes the same few syncs for any number of partitions, and aborting it costs nothing.
 
-use crate::broker::{Broker, Holder};
-use crate::consumer::{Aborts, Consumer, ConsumerOptions, Ending, Inputs, RecordStream};
+use crate::broker::{Aborts, Broker, Holder};
+use crate::consumer::{Consumer, ConsumerOptions, Ending, Inputs, RecordStream};
 use crate::coordinator::{Commit, CommittedOffset, ProducerEpoch};
 use crate::error::Reason;
 use crate::group::LogRecords;
@@ -17,6 +17,7 @@ use crate::topic::Topic;
 use crate::typed::TypedTopic;
 use crate::{Error, ErrorKind, Result};
 use crossbeam_channel::Receiver;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
@@ -144,7 +145,7 @@ impl TransactionOptions {
             sequences: BTreeMap::new(),
             needs_epoch: false,
             committing: None,
-            aborts: Arc::default(),
+            aborts: self.broker.aborts().begin(&self.id),
             options: self,
         })
     }
@@ -180,7 +181,7 @@ pub struct TransactionalProducer {
     /// The thread of [`Transaction::commit_async`] works with a copy of this producer, and returns
     /// it here.
     committing: Option<Receiver<Self>>,
-    aborts: Arc<Aborts>,
+    aborts: Arc<Mutex<Aborts>>,
 }
 
 debug!(TransactionalProducer, |producer| options: producer.options);
@@ -349,9 +350,10 @@ impl<'a> Transaction<'a> {
     ///
     /// If a transaction of this producer is aborted, also by a drop or a failed commit, the next
     /// poll goes back to the first record that is not committed. So a loop can log an error, and go
-    /// on. It must not keep records of earlier polls then. Before that poll, the program can also
-    /// repeat the transaction with the records that it has. An abort also takes back a
-    /// [`seek`](Consumer::seek) to one of the records that are not committed, but no other seek.
+    /// on. It must not keep records of earlier polls then. Until it polls any of the producer's
+    /// consumers, the program can also repeat the transaction with the records that it has. An
+    /// abort takes back an earlier [`seek`](Consumer::seek) to one of the records that are not
+    /// committed, but no other seek.
     ///
     /// After `OutcomeUnknown`, the consumer waits until the offsets of its group show the outcome.
     ///
@@ -371,7 +373,8 @@ impl<'a> Transaction<'a> {
     /// # Errors
     /// After any error, the transaction cannot be committed.
     /// - `Fenced`: the consumer has lost a partition with records that no commit covers.
-    /// - `Conflict`: an earlier transaction has failed, and the consumer has not gone back yet.
+    /// - `Conflict`: an earlier transaction has failed, and the program may have dropped some of
+    ///   the records. They come again with the next poll.
     /// - `InvalidInput`: the consumer has no group, or commits automatically.
     /// - Otherwise as for [`Consumer::commit`].
     #[doc(alias = "sendOffsetsToTransaction")]
@@ -416,7 +419,8 @@ impl<'a> Transaction<'a> {
     /// [`Consumer::commit_offsets`].
     ///
     /// # Errors
-    /// As for [`send_positions`](Self::send_positions).
+    /// As for [`send_positions`](Self::send_positions). To repeat an aborted transaction takes the
+    /// offsets that it had, because others could pass a record without results.
     pub fn send_offsets<P: Into<TopicPartition>, O: Into<CommittedOffset>>(
         &mut self,
         consumer: &Consumer,
@@ -455,8 +459,8 @@ impl<'a> Transaction<'a> {
     ///   partition.
     /// - `Conflict`: the [timeout](TransactionOptions::timeout) is over, `disk_bytes_max` has
     ///   deleted some of the records, or the consumer is no member and its group has members.
-    ///   Also if the consumer has returned records after the transaction got its positions, or if
-    ///   only some of several consumers were polled since an abort.
+    ///   Also if the consumer has returned or put back records after the transaction got its
+    ///   positions.
     /// - `NotFound`: a topic was deleted.
     /// - `TooLarge`: the transaction has too many partitions or offsets.
     /// - `NoSpace`, `Poisoned`, `Io`, `Closed`: as for [`Partition::append`].
@@ -531,6 +535,7 @@ impl<'a> Transaction<'a> {
         let commits = std::mem::take(&mut self.commits);
         let failure = self.failure.take();
         let failure = failure.or_else(|| self.inputs.ensure_complete().err());
+        self.inputs.report_by_receipt();
         // If the commit is known to fail, the consumers hear of that before their next poll.
         let inputs = match failure {
             None => self.inputs.detach(),

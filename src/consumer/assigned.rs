@@ -35,6 +35,8 @@ pub(super) struct Assigned {
     pub(super) log: Option<Partition>,
     /// The rebalance function has not heard of the partition, because its position is not known.
     pub(super) is_unannounced: bool,
+    /// It could not be opened, because a transaction has the offset of the group.
+    pub(super) awaits_transaction: bool,
     /// Where to begin when it is opened, if the program has said so.
     pub(super) start: Option<StartAt>,
     /// The offset of the next record.
@@ -171,9 +173,11 @@ impl Assigned {
         }
         self.isolation = options.isolation;
         let topic = options.broker.find_topic(&self.partition.topic)?;
+        self.awaits_transaction = false;
         if let (None, Some(group)) = (self.start, group) {
             // If the last owner's transaction is committed, this consumer has to begin behind it.
             if !group.poll_stable_offset(&self.partition, &self.signal.clone().into())? {
+                self.awaits_transaction = true;
                 self.is_idle = true;
                 return Ok(());
             }

@@ -15,7 +15,7 @@ use crate::group::{Accepted, LogRecords, PendingCommit};
 use crate::health::Activity;
 use crate::receipt::{Appended, Receipt, RefusedCommit};
 use crate::record::{RecordRef, TopicPartition};
-use crate::{Error, ErrorKind, Result};
+use crate::{Cause, Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -316,6 +316,12 @@ impl Consumer {
     ) -> Result<(Committed, LogRecords)> {
         let partition = &assigned.partition;
         let (Some(log), Some(reader)) = (&assigned.log, &assigned.reader) else {
+            if assigned.awaits_transaction {
+                return Err(Error::from(Cause::OffsetInTransaction {
+                    topic: partition.topic.to_string(),
+                    partition: partition.partition,
+                }));
+            }
             bail!(
                 Unavailable,
                 "{partition} is not open yet, and nothing of it can be committed"

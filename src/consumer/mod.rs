@@ -13,7 +13,7 @@ mod unfinished;
 
 pub use delivery::Delivery;
 pub use options::{ConsumerOptions, Rebalance, Reset, StartAt};
-pub(crate) use rewind::{Aborts, Ending, Inputs};
+pub(crate) use rewind::{Ending, Inputs};
 pub use stream::RecordStream;
 
 use crate::broker::{GroupBackend, Membership};
@@ -631,17 +631,15 @@ impl Consumer {
     ) -> Result<()> {
         self.options.broker.check_process()?;
         let index = self.find(&partition.into())?;
-        let unsettled = self.unsettled(&self.partitions[index]);
         let assigned = &mut self.partitions[index];
         let start = start.into();
         // A time after the last record stands for the end.
         if !matches!(start, StartAt::Offset(_)) {
             Partition::ask_leaders(&assigned.log)?;
         }
+        let earlier = assigned.progress.clone();
         assigned.seek(start)?;
-        if let Some(offsets) = unsettled {
-            self.keep_unsettled(index, offsets);
-        }
+        self.follow_seek(index, earlier);
         let assigned = &mut self.partitions[index];
         assigned.unfinished = Default::default();
         assigned.must_commit = true;
@@ -721,8 +719,9 @@ impl Consumer {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `NotFound` if there is no such topic. `InvalidInput` if the consumer has no group. Otherwise
-    /// as for [`Broker::groups`](crate::Broker::groups).
+    /// `NotFound` if there is no such topic. `InvalidInput` if the consumer has no group.
+    /// `Unavailable` if a committed transaction has not been able to store the offset yet.
+    /// Otherwise as for [`Broker::groups`](crate::Broker::groups).
     pub fn committed(
         &self,
         partition: impl Into<TopicPartition>,

@@ -3,7 +3,8 @@
 use super::Consumer;
 use super::assigned::{Assigned, Signal, Sleeper};
 use super::end::Ends;
-use super::rewind::{Aborts, Link};
+use super::rewind::Link;
+use crate::broker::Aborts;
 use crate::broker::Broker;
 use crate::coordinator;
 use crate::error::unless;
@@ -157,7 +158,7 @@ pub struct ConsumerOptions {
     /// Set by `until_end`. Each consumer gets ends of its own when it is built.
     pub(super) ends: Option<Arc<Ends>>,
     /// Those of the producer that `transactional` has named.
-    pub(crate) aborts: Option<Arc<Aborts>>,
+    pub(crate) aborts: Option<Arc<Mutex<Aborts>>>,
     instance_id: Option<Arc<str>>,
     client_id: Arc<str>,
     assignors: Vec<Assignor>,
@@ -258,20 +259,19 @@ impl Broker {
         for (partition, start) in offsets {
             consumer.seek(partition, start)?;
         }
-        if !self.is_process(group)? {
-            return consumer.commit().wait();
-        }
+        let is_process = self.is_process(group)?;
         let mut requests = Vec::new();
         for partition in partitions {
             let offset = consumer.position(&partition)?;
-            let mark = self
-                .topology()
-                .reset_mark(self, group, &partition, offset)?;
-            requests.push((
-                partition,
-                crate::CommittedOffset::new(offset).metadata(mark),
-            ));
+            let mut committed = crate::CommittedOffset::new(offset);
+            if is_process {
+                let topology = self.topology();
+                committed =
+                    committed.metadata(topology.reset_mark(self, group, &partition, offset)?);
+            }
+            requests.push((partition, committed));
         }
+        // Unlike `commit`, this fails for a partition that could not be opened.
         consumer.commit_offsets(requests).wait()
     }
 }

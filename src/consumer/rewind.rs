@@ -13,10 +13,11 @@
 //!
 //! The consumer goes back in its next poll, and not at the abort. So a program can repeat a
 //! transaction with the records that it still has. That ends with any poll, also an empty one, and
-//! also one of another consumer in the transaction.
+//! also one of another consumer of the producer.
 
 use super::Consumer;
 use super::assigned::{Assigned, Sleeper};
+use crate::broker::{Aborts, Report};
 use crate::coordinator::{Commit, CommitKind, CommittedOffset};
 use crate::group::LogRecords;
 use crate::record::{Records, TopicPartition};
@@ -28,23 +29,8 @@ use std::sync::Arc;
 use std::task::{Wake, Waker};
 use std::time::Instant;
 
-/// The transactions of one producer that were aborted, or could not begin.
-///
-/// A transaction that ends before it has got positions does not know its consumer. So the consumer
-/// watches this.
-#[derive(Default)]
-pub(crate) struct Aborts(Mutex<AbortCount>);
-
+/// How far one partition is settled. A seek beyond the unsettled records replaces it.
 #[derive(Clone, Default)]
-struct AbortCount {
-    count: u64,
-    /// The times of the first and the last abort. They only order aborts and polls, which a manual
-    /// clock could not do.
-    times: Option<Range<Instant>>,
-}
-
-/// How far one partition is settled. Each seek replaces it.
-#[derive(Default)]
 pub(super) struct Progress {
     marks: Arc<Mutex<Marks>>,
     /// The number of the last poll that has returned records of the partition, and their offsets.
@@ -52,6 +38,11 @@ pub(super) struct Progress {
     /// The records that a transactional stream has delivered, unless the program has said that
     /// they have failed. Settled ones are removed from time to time.
     delivered: BTreeSet<u64>,
+    /// The records that do not decode, and that such a stream has skipped. They stay skipped.
+    skipped: BTreeSet<u64>,
+    /// The abort count at the last seek, if that came after an abort. The seek then stands, unless
+    /// another abort follows before the next poll.
+    seek_after_abort: Option<u64>,
     /// Taken over from [`Marks::in_doubt`]. The partition is not read while this is set.
     awaited: Option<u64>,
 }
@@ -61,7 +52,7 @@ pub(super) struct Progress {
 struct Marks {
     /// All records before this offset are settled.
     settled: u64,
-    /// The position in a transaction that has not ended.
+    /// The position in a transaction that has not ended, or that of a later seek before it.
     sent: Option<u64>,
     /// The position in a transaction that may be committed or not.
     in_doubt: Option<u64>,
@@ -107,28 +98,41 @@ impl Progress {
         let covered_end = marks.settled.max(marks.sent.unwrap_or(0));
         (covered_end < self.results_end()).then_some(covered_end)
     }
+
+    /// Whether the program has chosen where to go on after the last abort.
+    fn has_chosen_position(&self, abort_count: u64) -> bool {
+        self.seek_after_abort == Some(abort_count)
+    }
 }
 
-/// What a consumer shares with its transactions. The lock comes before that of any [`Marks`].
+/// What a consumer shares with its transactions. The lock comes before that of [`Aborts`], and
+/// before that of any [`Marks`].
 #[derive(Default)]
 pub(super) struct Link(Mutex<LinkState>);
 
 #[derive(Default)]
 struct LinkState {
     /// The aborts of the producer that stores the results, and how many of them were noted.
-    producer: Option<(Arc<Aborts>, u64)>,
+    producer: Option<(Arc<Mutex<Aborts>>, u64)>,
     /// Counts the polls that have returned records, or the deliveries of a stream.
     poll_count: u64,
-    /// Counts each time that a poll has looked for records, whatever it has found.
-    look_count: u64,
-    /// From the first poll that has returned records to the start of the last poll.
-    poll_times: Option<Range<Instant>>,
+    /// The producer's look count at the last of these polls.
+    look_of_last_poll: u64,
+    /// When a poll has first returned records since the consumer last went back.
+    first_poll_at: Option<Instant>,
+    /// When a poll has last looked for records, whatever it has found.
+    last_look_at: Option<Instant>,
     /// A transaction that has not ended has positions of the consumer.
     is_in_transaction: bool,
     /// The first abort since the consumer last went back.
     abort: Option<Abort>,
+    /// Grows with each abort.
+    abort_count: u64,
     /// The poll count that the last abort has covered. The program has discarded these records.
     discarded_polls: u64,
+    /// The same for an abort that only a receipt reports. The program can hear of it at any later
+    /// time, and then discards the records of later polls, too.
+    unreported: Option<u64>,
     /// Each transaction gets this error until the consumer has gone back.
     refusal: Option<Error>,
 }
@@ -136,34 +140,38 @@ struct LinkState {
 /// What an aborted transaction had. Only one with the same can repeat it.
 struct Abort {
     poll_count: u64,
-    look_count: u64,
+    /// The producer's look count. `None`: a consumer has looked for records since.
+    look_count: Option<u64>,
     offsets: BTreeMap<TopicPartition, u64>,
+    report: Report,
 }
 
 impl Link {
-    pub(super) fn to(aborts: Option<&Arc<Aborts>>) -> Arc<Self> {
+    pub(super) fn to(aborts: Option<&Arc<Mutex<Aborts>>>) -> Arc<Self> {
         Arc::new(Self(Mutex::new(LinkState {
-            producer: aborts.map(|it| (it.clone(), it.0.lock().count)),
+            producer: aborts.map(|it| (it.clone(), it.lock().count)),
             ..LinkState::default()
         })))
     }
 
     /// Returns the state, with all aborts of the producer noted.
     fn lock(&self) -> MutexGuard<'_, LinkState> {
-        let mut guard = self.0.lock();
-        let state = &mut *guard;
-        if let Some((aborts, noted)) = &mut state.producer {
-            let count = aborts.0.lock().count;
-            if std::mem::replace(noted, count) != count {
-                state.discarded_polls = state.poll_count;
-                state.abort.get_or_insert(Abort {
-                    poll_count: state.poll_count,
-                    look_count: state.look_count,
-                    offsets: BTreeMap::new(),
-                });
-            }
+        let mut state = self.0.lock();
+        let poll_count = state.poll_count;
+        let abort = state.producer.as_mut().and_then(|(aborts, noted)| {
+            let aborts = aborts.lock();
+            let known = std::mem::replace(noted, aborts.count);
+            (known != aborts.count).then(|| Abort {
+                poll_count,
+                look_count: (aborts.count_at_last_look <= known).then_some(aborts.look_count),
+                offsets: BTreeMap::new(),
+                report: aborts.last_report,
+            })
+        });
+        if let Some(abort) = abort {
+            state.note_abort(abort);
         }
-        guard
+        state
     }
 
     /// The number of the last poll that has returned records.
@@ -174,10 +182,10 @@ impl Link {
     /// Notes that a poll looks for records, and returns the state.
     fn count_look(&self) -> MutexGuard<'_, LinkState> {
         let mut state = self.lock();
-        state.look_count += 1;
-        if let Some(times) = &mut state.poll_times {
-            times.end = Instant::now();
+        if let Some((aborts, _)) = &state.producer {
+            aborts.lock().note_look();
         }
+        state.last_look_at = Some(Instant::now());
         state
     }
 
@@ -185,10 +193,8 @@ impl Link {
     fn count_poll(&self) -> u64 {
         let mut state = self.lock();
         state.poll_count += 1;
-        state.poll_times.get_or_insert_with(|| {
-            let now = Instant::now();
-            now..now
-        });
+        state.look_of_last_poll = state.look_count();
+        state.first_poll_at.get_or_insert_with(Instant::now);
         state.poll_count
     }
 }
@@ -225,6 +231,21 @@ impl Consumer {
         }
     }
 
+    /// Notes that a transactional stream has skipped a record that does not decode.
+    pub(super) fn note_skip(&mut self, partition: &TopicPartition, offset: u64) {
+        if let Ok(index) = self.find(partition) {
+            let progress = &mut self.partitions[index].progress;
+            let settled = progress.marks.lock().settled;
+            progress.skipped = progress.skipped.split_off(&settled);
+            progress.skipped.insert(offset);
+        }
+    }
+
+    pub(super) fn has_skipped(&self, partition: &TopicPartition, offset: u64) -> bool {
+        let index = self.find(partition);
+        index.is_ok_and(|index| self.partitions[index].progress.skipped.contains(&offset))
+    }
+
     /// Notes that the consumer is losing a partition, whose position it cannot send afterwards.
     pub(super) fn note_loss(&self, assigned: &Assigned) {
         self.commits.forget_partial(&assigned.partition);
@@ -252,6 +273,7 @@ impl Consumer {
         let mut state = self.link.count_look();
         let is_aborted = state.abort.take().is_some();
         if is_aborted {
+            state.first_poll_at = None;
             // The program may still have records from a poll beside a failing `commit_async`. They
             // come again now, so the next transaction could have their results twice.
             state.refusal = (state.discarded_polls < state.poll_count).then(after_abort);
@@ -267,6 +289,9 @@ impl Consumer {
                 if let Some(offset) = progress.marks.lock().in_doubt.take() {
                     progress.awaited = Some(offset);
                     group.forget_offset(&assigned.partition);
+                }
+                if progress.has_chosen_position(state.abort_count) {
+                    progress.settle(assigned.position);
                 }
                 // The place to go back to is known when the wait is over.
                 let from = progress.uncovered_from().filter(|_| !progress.is_waiting());
@@ -303,29 +328,33 @@ impl Consumer {
         if progress.is_in_doubt() {
             return Some(progress.marks.lock().settled);
         }
-        state.abort.as_ref().and(progress.uncovered_from())
-    }
-
-    /// The records that the program has got, if an abort would still take the consumer back for
-    /// all that are not settled.
-    pub(super) fn unsettled(&self, assigned: &Assigned) -> Option<Range<u64>> {
-        let progress = &assigned.progress;
-        let is_pending = self.options.can_join_transactions()
-            && self.rewinds_to(assigned).is_none()
-            && progress.marks.lock().sent.is_none();
-        let from = progress.uncovered_from().filter(|_| is_pending)?;
-        Some(from..progress.results_end())
-    }
-
-    /// Follows a seek. If it has put back some of the unsettled `offsets`, the program may have
-    /// results for the others, which an abort would lose.
-    pub(super) fn keep_unsettled(&mut self, index: usize, offsets: Range<u64>) {
-        let poll = self.link.lock().poll_count;
-        let assigned = &mut self.partitions[index];
-        if (offsets.start + 1..=offsets.end).contains(&assigned.position) {
-            assigned.progress = Progress::at(offsets.start);
-            assigned.progress.last_poll = Some((poll, offsets.start..assigned.position));
+        if state.abort.is_none() || progress.has_chosen_position(state.abort_count) {
+            return None;
         }
+        progress.uncovered_from()
+    }
+
+    /// Follows a seek, which has replaced the `earlier` progress of a partition.
+    ///
+    /// If the seek has put back some of the unsettled records, the program may have results for the
+    /// others, which an abort would lose. So the earlier progress goes on then.
+    pub(super) fn follow_seek(&mut self, index: usize, mut earlier: Progress) {
+        if !self.options.can_join_transactions() {
+            return;
+        }
+        let (state, assigned) = (self.link.lock(), &mut self.partitions[index]);
+        let position = assigned.position;
+        let mut marks = earlier.marks.lock();
+        marks.sent = marks.sent.map(|sent| sent.min(position));
+        let unsettled = marks.settled + 1..=earlier.results_end();
+        drop(marks);
+        if !unsettled.contains(&position) || earlier.is_in_doubt() {
+            return;
+        }
+        earlier.last_poll = Some((state.poll_count, *unsettled.start() - 1..position));
+        earlier.delivered.clear();
+        earlier.seek_after_abort = state.abort.as_ref().map(|_| state.abort_count);
+        assigned.progress = earlier;
     }
 
     /// The partitions whose positions a commit stores.
@@ -358,8 +387,9 @@ pub(crate) enum Ending {
 #[derive(Default)]
 pub(crate) struct Inputs {
     /// Those of the producer.
-    aborts: Option<Arc<Aborts>>,
+    aborts: Option<Arc<Mutex<Aborts>>>,
     consumers: Vec<Input>,
+    report: Report,
     pub(crate) ending: Ending,
 }
 
@@ -367,23 +397,27 @@ pub(crate) struct Inputs {
 struct Input {
     link: Arc<Link>,
     sleeper: Arc<Sleeper>,
-    /// The counts of the consumer when the transaction last got its positions.
+    /// The counts of consumer and producer when the transaction last got the positions.
     poll_count: u64,
     look_count: u64,
-    /// The consumer had an abort to go back for, and was not polled since.
-    can_repeat: bool,
-    /// The positions cover records of that aborted transaction.
+    /// The positions cover records of an aborted transaction.
     is_repeated: bool,
     offsets: BTreeMap<TopicPartition, (u64, Arc<Mutex<Marks>>)>,
 }
 
 impl Inputs {
-    pub(crate) fn new(aborts: &Arc<Aborts>) -> Self {
+    pub(crate) fn new(aborts: &Arc<Mutex<Aborts>>) -> Self {
         Self {
             aborts: Some(aborts.clone()),
             consumers: Vec::new(),
+            report: Report::AtOnce,
             ending: Ending::Aborted,
         }
+    }
+
+    /// Notes that only a receipt will tell the program of a failure.
+    pub(crate) fn report_by_receipt(&mut self) {
+        self.report = Report::ByReceipt;
     }
 
     /// Moves the inputs to a commit that runs beside further polls.
@@ -412,8 +446,11 @@ impl Inputs {
             );
         }
         let mut state = consumer.link.lock();
-        if let Some(aborts) = &self.aborts {
-            state.follow(aborts, consumer);
+        if let Some(aborts) = &self.aborts
+            && state.follow(aborts, consumer) == Following::PolledAfterAbort
+            && self.consumers.iter().any(|input| input.is_repeated)
+        {
+            return Err(after_abort());
         }
         let is_known = |input: &Input| Arc::ptr_eq(&input.link, &consumer.link);
         let index = self.consumers.iter().position(is_known);
@@ -428,13 +465,13 @@ impl Inputs {
         let (commit, records) = consumer.build_commit(CommitKind::Explicit, offsets)?;
 
         state.is_in_transaction = true;
+        state.unreported = None;
         let index = index.unwrap_or_else(|| {
             self.consumers.push(Input {
                 link: consumer.link.clone(),
                 sleeper: consumer.sleeper.clone(),
                 poll_count: 0,
                 look_count: 0,
-                can_repeat: state.can_repeat(),
                 is_repeated: state.abort.is_some() && has_uncovered(consumer),
                 offsets: BTreeMap::new(),
             });
@@ -442,7 +479,7 @@ impl Inputs {
         });
         let input = &mut self.consumers[index];
         input.poll_count = state.poll_count;
-        input.look_count = state.look_count;
+        input.look_count = state.look_count();
         for entry in &commit.entries {
             let (partition, offset) = (entry.partition.clone(), entry.committed.offset.offset);
             let marks = &consumer.partitions[consumer.find(&partition)?]
@@ -454,35 +491,20 @@ impl Inputs {
         Ok((commit, records))
     }
 
-    /// Fails if the transaction repeats an aborted one for some consumers, and others were polled
-    /// meanwhile. The program has gone on then, and may have dropped the aborted records.
-    fn ensure_whole_repetition(&self) -> Result<()> {
-        let mut result = Ok(());
-        if self.consumers.iter().any(|input| !input.can_repeat) {
-            for input in self.consumers.iter().filter(|input| input.is_repeated) {
-                let error = error!(
-                    Conflict,
-                    "an earlier transaction has failed, and only some of the consumers were polled \
-                     since: poll each consumer before a transaction gets its positions"
-                );
-                input.link.lock().refusal = Some(error.clone());
-                result = Err(error);
-            }
-        }
-        result
-    }
-
-    /// Fails if a consumer has returned records since the transaction last got its positions, or
-    /// if the positions could cover records without results.
+    /// Fails if a consumer has returned or put back records since the transaction last got its
+    /// positions.
     pub(crate) fn ensure_complete(&self) -> Result<()> {
-        self.ensure_whole_repetition()?;
-        let is_behind = |input: &Input| input.poll_count != input.link.lock().poll_count;
+        let has_moved = |input: &Input| {
+            let mut offsets = input.offsets.values();
+            input.poll_count != input.link.lock().poll_count
+                || offsets.any(|(offset, marks)| marks.lock().sent != Some(*offset))
+        };
         // The inputs of a detached commit were checked before it began.
-        if self.aborts.is_some() && self.consumers.iter().any(is_behind) {
+        if self.aborts.is_some() && self.consumers.iter().any(has_moved) {
             bail!(
                 Conflict,
-                "the transaction is aborted, because its consumer has returned more records since \
-                 it got the positions: send the positions after the last poll"
+                "the transaction is aborted, because its consumer has moved since it got the \
+                 positions: send the positions after the last poll or seek"
             );
         }
         Ok(())
@@ -505,30 +527,81 @@ fn positions(consumer: &Consumer) -> Result<Vec<(TopicPartition, CommittedOffset
     consumer.committable().map(position).collect()
 }
 
+/// What a transaction finds out when it meets a consumer.
+#[derive(PartialEq)]
+enum Following {
+    AsBefore,
+    /// The consumer is new to the producer, and was polled after one of its aborts. So the program
+    /// has gone on, and repeats no aborted transaction.
+    PolledAfterAbort,
+}
+
 impl LinkState {
-    /// Watches the aborts of this producer from now on.
-    fn follow(&mut self, aborts: &Arc<Aborts>, consumer: &Consumer) {
-        if let Some((known, _)) = &self.producer
-            && Arc::ptr_eq(known, aborts)
-        {
-            return;
+    fn look_count(&self) -> u64 {
+        let producer = self.producer.as_ref();
+        producer.map_or(0, |(aborts, _)| aborts.lock().look_count)
+    }
+
+    fn note_abort(&mut self, mut abort: Abort) {
+        if self.may_have_dropped_records() {
+            abort.look_count = None;
         }
-        let AbortCount { count, times } = aborts.0.lock().clone();
-        self.producer = Some((aborts.clone(), count));
-        if let Some((aborts, polls)) = times.zip(self.poll_times.clone())
-            && polls.start <= aborts.end
-            && aborts.start <= polls.end
-            && has_uncovered(consumer)
+        self.abort_count += 1;
+        self.discarded_polls = self.discarded_polls.max(abort.poll_count);
+        self.unreported = (abort.report == Report::ByReceipt).then_some(abort.poll_count);
+        self.abort.get_or_insert(abort);
+    }
+
+    /// Watches the aborts of this producer from now on, and catches up with the earlier ones.
+    fn follow(&mut self, shared: &Arc<Mutex<Aborts>>, consumer: &Consumer) -> Following {
+        if let Some((known, _)) = &self.producer
+            && Arc::ptr_eq(known, shared)
         {
-            // The consumer was polled after an abort of which it could not know.
-            self.refusal.get_or_insert_with(after_abort);
+            return Following::AsBefore;
+        }
+        let (could_repeat, has_uncovered) = (self.can_repeat(), has_uncovered(consumer));
+        let mut aborts = shared.lock();
+        self.producer = Some((shared.clone(), aborts.count));
+        let times = aborts.times.clone();
+        let (first_abort_at, last_abort_at) = times.map(|it| (it.start, it.end)).unzip();
+        let was_polled = first_abort_at.is_some() && self.last_look_at >= first_abort_at;
+        if was_polled {
+            aborts.note_look();
+        }
+        let look_count = Some(aborts.look_count);
+        let has_gone_on = was_polled || aborts.count_at_last_look > 0;
+        drop(aborts);
+        if let Some(abort) = &mut self.abort {
+            abort.look_count = look_count.filter(|_| could_repeat);
+        } else if has_uncovered && last_abort_at.is_some() && self.first_poll_at <= last_abort_at {
+            self.note_abort(Abort {
+                poll_count: self.poll_count,
+                look_count: look_count.filter(|_| !has_gone_on),
+                offsets: BTreeMap::new(),
+                report: Report::AtOnce,
+            });
+        }
+        match was_polled {
+            true => Following::PolledAfterAbort,
+            false => Following::AsBefore,
         }
     }
 
-    /// Whether a transaction was aborted, and the consumer was not polled since.
+    /// Whether a transaction was aborted, and none of the producer's consumers was polled since.
     fn can_repeat(&self) -> bool {
-        let counts = (self.poll_count, self.look_count);
-        (self.abort.as_ref()).is_some_and(|abort| (abort.poll_count, abort.look_count) == counts)
+        self.abort.as_ref().is_some_and(|abort| {
+            abort.poll_count == self.poll_count && abort.look_count == Some(self.look_count())
+        })
+    }
+
+    /// Whether the program may have dropped records because of a receipt. It has not if it has got
+    /// only one poll since the failed transaction, and has gone straight on to the next one.
+    fn may_have_dropped_records(&self) -> bool {
+        match self.unreported.map(|covered| self.poll_count - covered) {
+            None | Some(0) => false,
+            Some(1) => self.look_of_last_poll != self.look_count(),
+            Some(_) => true,
+        }
     }
 
     /// Fails if the new positions could cover records whose results are in no transaction, or
@@ -539,6 +612,9 @@ impl LinkState {
         offsets: Option<&[(TopicPartition, CommittedOffset)]>,
     ) -> Result<()> {
         self.refusal.clone().map_or(Ok(()), Err)?;
+        if self.may_have_dropped_records() {
+            return Err(after_abort());
+        }
         let Some(abort) = self.abort.as_ref().filter(|_| has_uncovered(consumer)) else {
             return Ok(());
         };
@@ -563,29 +639,27 @@ fn after_abort() -> Error {
     error!(
         Conflict,
         "an earlier transaction with records of the consumer has failed: abort this one too, and \
-         poll again to get all records that are not committed"
+         poll each consumer again to get all records that are not committed"
     )
 }
 
 impl Drop for Inputs {
     fn drop(&mut self) {
         for input in self.consumers.drain(..) {
-            input.end(self.ending);
+            input.end(self.ending, self.report);
         }
         if let Some(aborts) = self
             .aborts
             .as_ref()
             .filter(|_| self.ending != Ending::Committed)
         {
-            let (mut aborts, now) = (aborts.0.lock(), Instant::now());
-            aborts.count += 1;
-            aborts.times.get_or_insert(now..now).end = now;
+            aborts.lock().note_abort(self.report);
         }
     }
 }
 
 impl Input {
-    fn end(self, ending: Ending) {
+    fn end(self, ending: Ending, report: Report) {
         let mut state = self.link.lock();
         state.is_in_transaction = false;
         let mut offsets = BTreeMap::new();
@@ -606,11 +680,16 @@ impl Input {
             (state.abort).take_if(|abort| abort.poll_count == poll_count && has_all(abort));
             return;
         }
-        state.discarded_polls = state.discarded_polls.max(poll_count);
-        state.abort.get_or_insert(Abort {
+        let look_count = match report {
+            Report::AtOnce => state.look_count(),
+            // The program may have gone on while the commit was running.
+            Report::ByReceipt => self.look_count,
+        };
+        state.note_abort(Abort {
             poll_count,
-            look_count: self.look_count,
+            look_count: Some(look_count),
             offsets,
+            report,
         });
         drop(state);
         self.sleeper.wake();

@@ -393,7 +393,7 @@ impl<T> RecordStream<T> {
     #[inline]
     fn try_next(&mut self) -> Option<Result<Delivery<T>>> {
         if let Some(claim) = self.undecodable.take() {
-            skip(claim);
+            self.skip(claim);
         }
         let claim = self.dispatcher.try_next()?;
         self.deliver(claim)
@@ -430,24 +430,39 @@ impl<T> RecordStream<T> {
                 claim.fail(Failure::Reject(error.to_string()));
                 None
             }
-            Err(error) => {
-                self.undecodable = Some(claim);
-                Some(Err(error))
-            }
+            Err(error) => self.report_undecodable(claim, error),
         }
+    }
+
+    #[cold]
+    fn report_undecodable(
+        &mut self,
+        claim: Claim,
+        error: crate::Error,
+    ) -> Option<Result<Delivery<T>>> {
+        let record = claim.record();
+        // An abort has moved the consumer back to it.
+        if (self.consumer()).has_skipped(record.topic_partition(), record.offset()) {
+            claim.ack();
+            return None;
+        }
+        self.undecodable = Some(claim);
+        Some(Err(error))
+    }
+
+    /// Finishes a record that does not decode.
+    #[cold]
+    fn skip(&mut self, claim: Claim) {
+        let (record, consumer) = (claim.record(), &mut self.dispatcher.consumer);
+        let (partition, offset) = (record.topic_partition(), record.offset());
+        tracing::warn!(%partition, offset, "a stream has skipped a record that does not decode");
+        if consumer.options.is_transactional() {
+            consumer.note_skip(partition, offset);
+        }
+        claim.ack();
     }
 }
 
-/// Finishes a record that does not decode.
-#[cold]
-fn skip(claim: Claim) {
-    let record = claim.record();
-    let (partition, offset) = (record.topic_partition(), record.offset());
-    tracing::warn!(%partition, offset, "a stream has skipped a record that does not decode");
-    claim.ack();
-}
-
-/// What a round of the dispatcher has brought.
 enum Round<T> {
     Item(Option<Result<Delivery<T>>>),
     /// A record that the program does not get. The next one may be there already.

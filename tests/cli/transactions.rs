@@ -42,6 +42,28 @@ fn an_open_transaction_is_listed_and_aborted_at_a_running_broker() -> Result<()>
 }
 
 #[test]
+fn a_transaction_with_the_offset_of_a_group_is_named_as_the_obstacle() -> Result<()> {
+    let (_dir, data) = with_topic("orders");
+    let broker = Broker::open(&data)?;
+    let server = KafkaServer::bind(&broker, "127.0.0.1:0")?;
+    let options = broker.consumer().group("g").assign([("orders", 0)]);
+    let consumer = options.build()?;
+    let options = broker.transactional_producer("till").buffer_bytes(0);
+    let mut producer = options.build()?;
+    let mut transaction = producer.begin()?;
+    transaction.send_positions(&consumer)?;
+    transaction.send(&broker.topic("orders")?, Record::new("42"))?;
+    for args in [
+        "group reset g orders --to earliest",
+        "consume orders --group g",
+    ] {
+        let mut command = tool(&format!("{args} --bootstrap {}", server.address()));
+        refused("held-offset", command.output().unwrap().into());
+    }
+    Ok(())
+}
+
+#[test]
 fn a_hanging_transaction_is_listed_and_aborted() -> Result<()> {
     let (_dir, data) = with_topic("orders");
     let broker = Broker::open(&data)?;

@@ -340,6 +340,172 @@ fn a_poll_beside_an_async_commit_that_fails_skips_nothing() -> Result<()> {
 }
 
 #[test]
+fn a_poll_between_a_failed_async_commit_and_its_receipt_skips_nothing() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 6)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    let doomed = copier.broker.create_topic("doomed", TopicOptions::new())?;
+    let mut transaction = copier.begin(&mut producer, &consumer.poll_now()?)?;
+    transaction.send(&doomed, Record::new("x"))?;
+    transaction.send_positions(&consumer)?;
+    copier.broker.delete_topic("doomed")?;
+    transaction.commit_async().wait().unwrap_err();
+    // A program that looks at the receipt only now drops these records.
+    assert_eq!(seen(&consumer.poll_now()?), [(0, 0), (0, 1)]);
+    let errors = copier.finish(&mut producer, &mut consumer);
+    assert_eq!(copier.copied(), Vec::from_iter(0..6));
+    assert_eq!(errors, [ErrorKind::Conflict]);
+    Ok(())
+}
+
+#[test]
+fn a_new_producer_after_each_failure_skips_nothing() -> Result<()> {
+    for failures in [&[0][..], &[1, 2], &[0, 2, 3]] {
+        let copier = Copier::new(manual(), 1, 8)?;
+        let mut consumer = copier.member().build()?;
+        for round in 0..12 {
+            let records = consumer.poll_now()?;
+            let mut producer = copier.producer()?;
+            if failures.contains(&round) {
+                drop(copier.begin(&mut producer, &records)?);
+            } else {
+                let _ = copier.copy(&mut producer, &consumer, &records);
+            }
+        }
+        assert_eq!(copier.copied(), Vec::from_iter(0..8), "{failures:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn the_repetition_of_one_consumer_skips_nothing_of_another() -> Result<()> {
+    for (knows_producer, abort_count) in [(true, 1), (false, 0), (false, 1)] {
+        let copier = Copier::new(manual(), 1, 2)?;
+        let other = copier.broker.create_topic("other", TopicOptions::new())?;
+        append(&other, 0, 2..4);
+        let mut producer = copier.producer()?;
+        let second = copier.broker.consumer().group("h").subscribe(["other"]);
+        let [mut first, mut second] = [copier.member(), second].map(|options| {
+            let options = match knows_producer {
+                true => options.transactional(&producer),
+                false => options,
+            };
+            options.build().unwrap()
+        });
+        drop(copier.begin(&mut producer, &first.poll_now()?)?);
+        let records = second.poll_now()?;
+        for _ in 0..abort_count {
+            drop(copier.begin(&mut producer, &records)?);
+        }
+        let mut transaction = copier.begin(&mut producer, &records)?;
+        let _ = transaction.send_positions(&first);
+        let _ = transaction.send_positions(&second);
+        assert_eq!(
+            transaction.commit().unwrap_err().kind(),
+            ErrorKind::Conflict
+        );
+        copier.finish(&mut producer, &mut first);
+        copier.finish(&mut producer, &mut second);
+        assert_eq!(copier.copied(), Vec::from_iter(0..4));
+    }
+    Ok(())
+}
+
+#[test]
+fn an_abort_takes_back_a_seek_after_the_positions_and_one_in_a_repetition() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 6)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    let mut transaction = copier.begin(&mut producer, &consumer.poll_now()?)?;
+    transaction.send_positions(&consumer)?;
+    consumer.poll_now()?;
+    consumer.seek(("t", 0), 3)?;
+    drop(transaction);
+    assert_eq!(seen(&consumer.poll_now()?), [(0, 0), (0, 1)]);
+
+    for _ in 0..2 {
+        let _aborted = producer.begin()?;
+        consumer.seek(("t", 0), 1)?;
+    }
+    assert_eq!(seen(&consumer.poll_now()?), [(0, 0), (0, 1)]);
+
+    // After the last abort, a seek skips a record that cannot be handled.
+    drop(producer.begin()?);
+    consumer.seek(("t", 0), 1)?;
+    assert_eq!(consumer.position(("t", 0))?, 1);
+    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+    assert_eq!(copier.copied(), Vec::from_iter(1..6));
+    Ok(())
+}
+
+#[test]
+fn a_transaction_cannot_commit_positions_that_a_seek_has_moved_back() -> Result<()> {
+    for offset in [0, 1] {
+        let copier = Copier::new(manual(), 1, 2)?;
+        let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+        consumer.poll_now()?;
+        let mut transaction = producer.begin()?;
+        transaction.send_positions(&consumer)?;
+        consumer.seek(("t", 0), offset)?;
+        assert_eq!(
+            transaction.commit().unwrap_err().kind(),
+            ErrorKind::Conflict
+        );
+        assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+        assert_eq!(copier.copied(), [0, 1]);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_record_that_does_not_decode_stays_skipped_after_an_abort() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 2)?;
+    let records = [Record::new("no number"), Record::new("2")];
+    copier.source.partition(0)?.append(records).wait()?;
+    let mut producer = copier.producer()?;
+    let options = copier.member().transactional(&producer).until_end();
+    let mut stream = options.events(&copier.source.typed::<u64>())?;
+    let mut errors = Vec::new();
+    while !stream.has_ended() {
+        let mut copy = || -> Result<()> {
+            let mut transaction = producer.begin()?;
+            for delivery in stream.iter() {
+                let delivery = delivery?;
+                transaction.send(&copier.copies, delivery.to_ref())?;
+                delivery.ack();
+            }
+            transaction.send_acks(&mut stream)?;
+            transaction.commit()
+        };
+        errors.extend(copy().err().map(|error| error.kind()));
+        assert!(errors.len() < 2, "{errors:?}");
+    }
+    assert_eq!(errors, [ErrorKind::InvalidRecord]);
+    assert_eq!(copier.copied(), [0, 1, 2]);
+    Ok(())
+}
+
+#[test]
+fn a_group_is_not_reset_while_a_transaction_has_its_offset() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 4)?;
+    copier.broker.reset_group_offsets("g", [(("t", 0), 1)])?;
+    let unbuffered = copier.broker.transactional_producer("copier");
+    let mut producer = unbuffered.buffer_bytes(0).build()?;
+    let options = copier.broker.consumer().group("g").assign([("t", 0)]);
+    let mut consumer = options.build()?;
+    consumer.poll_now()?;
+    let mut transaction = producer.begin()?;
+    transaction.send_positions(&consumer)?;
+    transaction.send(&copier.copies, Record::new("0"))?;
+
+    let reset = || copier.broker.reset_group_offsets("g", [(("t", 0), 0)]);
+    let message = reset().unwrap_err().to_string();
+    assert!(message.contains("open transaction"), "{message}");
+    transaction.abort()?;
+    reset()?;
+    assert_eq!(consumer.committed(("t", 0))?, Some(0.into()));
+    Ok(())
+}
+
+#[test]
 fn a_poll_that_is_woken_after_an_abort_skips_nothing() -> Result<()> {
     for has_positions in [true, false] {
         let copier = Copier::new(manual(), 1, 4)?;
@@ -402,6 +568,9 @@ fn a_commit_that_fails_at_any_sync_neither_skips_nor_doubles() -> Result<()> {
         let records = consumer.poll(NOW)?;
         disk.inject(Fault::new(Operation::Sync).after(count));
         let failure = copier.copy(&mut producer, &consumer, &records).err();
+        if let (None, Ok(committed)) = (&failure, consumer.committed(("t", 0))) {
+            assert_eq!(committed, Some(4.into()), "sync {count}");
+        }
         errors.extend(failure.map(|error| error.kind()));
         disk.clear_faults();
         copier.copies.partition(0)?.reopen()?;

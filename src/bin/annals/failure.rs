@@ -155,6 +155,10 @@ pub const OPEN_TRANSACTION: Advice = Advice(
     1,
     "run it again when the transaction has ended, or wait for it with --follow",
 );
+pub const HELD_OFFSET: Advice = Advice(
+    1,
+    "wait for the transaction, or find it with `annals transaction list` and abort it",
+);
 pub const AGAIN: Advice = Advice(1, "run it again");
 pub const BACKUP_OF_CLUSTER: Advice = Advice(1, "build the tool with the feature `cluster`");
 #[cfg(feature = "cluster")]
@@ -334,6 +338,7 @@ pub fn advice_for_cause(error: &annals::Error) -> Option<Advice> {
         | Cause::GroupsOfCluster { .. } => OF_CLUSTER,
         Cause::NeedsClusterFeature { .. } => BACKUP_OF_CLUSTER,
         Cause::OpenTransaction { .. } => OPEN_TRANSACTION,
+        Cause::OffsetInTransaction { .. } => HELD_OFFSET,
         Cause::OldBroker { .. } => OLD_BROKER,
         Cause::CannotListen { .. } => ADDRESS,
         _ => return None,
