@@ -295,7 +295,9 @@ impl Consumer {
                 }
                 // The place to go back to is known when the wait is over.
                 let from = progress.uncovered_from().filter(|_| !progress.is_waiting());
-                progress.last_poll = None;
+                // A transaction that repeats the aborted one may still be running, and fail too.
+                let sent = progress.marks.lock().sent;
+                progress.last_poll = sent.map(|sent| (state.poll_count, sent..sent));
                 progress.delivered.clear();
                 from.into_iter().for_each(|from| assigned.rewind(from));
             }

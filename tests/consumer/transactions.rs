@@ -309,7 +309,7 @@ fn a_rebalance_between_transactions_is_no_error() -> Result<()> {
 #[test]
 fn a_poll_beside_an_async_commit_that_fails_skips_nothing() -> Result<()> {
     // With two records, that poll is empty.
-    for count in [6, 2] {
+    for (count, is_repetition) in [(6, false), (2, false), (6, true)] {
         let disk = SimDisk::new(1);
         let options = Broker::options().maintenance(Maintenance::Manual);
         let copier = Copier::new(options.open_in(disk.root())?, 1, count)?;
@@ -317,7 +317,11 @@ fn a_poll_beside_an_async_commit_that_fails_skips_nothing() -> Result<()> {
         let mut producer = unbuffered.buffer_bytes(0).build()?;
         let mut consumer = copier.member().build()?;
         let doomed = copier.broker.create_topic("doomed", TopicOptions::new())?;
-        let mut transaction = copier.begin(&mut producer, &consumer.poll(NOW)?)?;
+        let records = consumer.poll(NOW)?;
+        if is_repetition {
+            drop(copier.begin(&mut producer, &records)?);
+        }
+        let mut transaction = copier.begin(&mut producer, &records)?;
         transaction.send(&doomed, Record::new("x"))?;
         copier.broker.delete_topic("doomed")?;
         transaction.send_positions(&consumer)?;
