@@ -197,8 +197,8 @@ impl Controller {
                  away, and the limit is {SHARD_COUNT_MAX}"
             );
         }
-        self.add_shards(count, &self.statuses.describe().await)
-            .await
+        self.statuses.exchange_with_all().await;
+        self.add_shards(count, &self.statuses.describe_now()).await
     }
 
     /// Adds shards until there are at least `count`, on brokers that are alive.
@@ -331,7 +331,8 @@ impl Controller {
                 "broker {number} is the only one with a vote, and cannot be removed"
             );
         }
-        let description = self.statuses.describe().await;
+        self.statuses.exchange_with_all().await;
+        let description = self.statuses.describe_now();
         // A new leader has not heard from all followers yet, so the statuses count as well.
         let is_running = node == self.context.id
             || catalog.is_alive(&metrics, node)

@@ -151,9 +151,9 @@ pub struct BrokerDescription {
     ///
     /// A broker that was just added has no vote until it has all records.
     pub has_vote: bool,
-    /// Whether the broker that was asked has heard from this one recently.
+    /// Whether this broker has responded to the one that was asked.
     ///
-    /// With the default `round_trip_max`, that means within three seconds.
+    /// The console asks nobody, and goes by what was heard in the last three seconds.
     pub is_alive: bool,
     /// How long ago the broker was last heard.
     ///

@@ -370,8 +370,9 @@ impl Cluster {
 
     /// The brokers and shards of the cluster, and how they are.
     ///
-    /// This asks the other brokers, and waits half a second for one that has just died. It works
-    /// without a leader.
+    /// This asks the other brokers. One that does not respond within half a second, or five times
+    /// a higher [`round_trip_max`](Self::round_trip_max), counts as not alive. It works without a
+    /// leader.
     ///
     #[doc = example!(cluster)]
     /// assert_eq!(cluster.describe()?.brokers[0].address, "one");

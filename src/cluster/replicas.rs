@@ -660,7 +660,9 @@ impl Replicas {
                 .submit(Command::StartShard { shard: number })
                 .await?;
         }
-        let cluster = self.statuses.describe().await;
+        // The damage of a broker counts even if its response is late.
+        self.statuses.exchange_with_all().await;
+        let cluster = self.statuses.describe_now();
         // Each partition may have the last good copy of a batch, so the new replica takes them
         // over. But tombstones are only certain to have waited for a replica with a vote.
         let keeps_partitions = self.statuses.has_vote_in(number);

@@ -228,8 +228,15 @@ impl Statuses {
 
 /// What follows from the statuses.
 impl Statuses {
-    /// Asks the brokers that are alive for their status, and describes the cluster.
+    /// Describes the cluster by fresh responses. A broker that gives none counts as not alive.
     pub(crate) async fn describe(self: &Arc<Self>) -> ClusterDescription {
+        let asked_at = Types::now();
+        self.exchange_with_all().await;
+        self.build_description(self.own_status(), Some(asked_at))
+    }
+
+    /// Exchanges the status with the brokers that are alive, and waits for their responses.
+    pub(crate) async fn exchange_with_all(self: &Arc<Self>) {
         let (own, timeout) = (self.own_status(), self.context.request_timeout());
         let heard = self.heard.lock().clone();
         let catalog = self.shards.catalog().metrics();
@@ -245,12 +252,11 @@ impl Statuses {
             // An error means that the runtime is shutting down.
             let _ = exchange.await;
         }
-        self.describe_now()
     }
 
     /// Describes the cluster without asking another broker.
     pub(crate) fn describe_now(&self) -> ClusterDescription {
-        self.build_description(self.own_status())
+        self.build_description(self.own_status(), None)
     }
 
     /// The cluster as it was at the last tick. This is cheap.
@@ -259,12 +265,18 @@ impl Statuses {
     }
 
     fn update(&self, own: BrokerStatus) -> Arc<ClusterDescription> {
-        let description = Arc::new(self.build_description(own));
+        let description = Arc::new(self.build_description(own, None));
         *self.latest.lock() = description.clone();
         description
     }
 
-    fn build_description(&self, own: BrokerStatus) -> ClusterDescription {
+    /// With `asked_at`, only the brokers that were heard since then count as alive.
+    fn build_description(
+        &self,
+        own: BrokerStatus,
+        asked_at: Option<InstantOf<Types>>,
+    ) -> ClusterDescription {
+        let is_alive = |heard: &&Heard| self.is_alive(heard) && Some(heard.at) >= asked_at;
         let (context, now) = (&self.context, Types::now());
         let catalog = self.shards.catalog().members();
         let members = catalog.membership();
@@ -282,14 +294,14 @@ impl Statuses {
         heard.insert(context.id, own);
         let alive: Vec<_> = (members.nodes())
             .filter_map(|(node, _)| heard.get(node))
-            .filter(|heard| self.is_alive(heard))
+            .filter(is_alive)
             .map(|heard| &*heard.status)
             .collect();
         let leader = find_leader(CATALOG, &alive).map(|(status, _)| status.node);
         let (mut brokers, placement) = (Vec::new(), context.metadata.placement());
         for (node, member) in members.nodes() {
             let heard = heard.get(node);
-            let current = heard.filter(|heard| self.is_alive(heard));
+            let current = heard.filter(is_alive);
             let address = context.addresses.of(*node, member);
             brokers.push(BrokerDescription {
                 number: member.number,

@@ -7,6 +7,7 @@ mod golden;
 mod history;
 #[cfg(target_os = "linux")] // It needs signals and network namespaces.
 mod processes;
+mod stopping;
 mod streams;
 #[path = "../support/mod.rs"]
 mod support;
