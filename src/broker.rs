@@ -1062,7 +1062,8 @@ impl Broker {
 
     /// Stores all lingering records, syncs everything, and closes the broker.
     ///
-    /// All handles fail from then on, and the directory can be opened again.
+    /// All handles fail from then on, and the directory can be opened again. In a cluster, the
+    /// broker first lets other brokers lead its shards.
     ///
     /// If another thread is closing it, this returns at once.
     ///

@@ -34,6 +34,18 @@ pub(crate) fn node(cell: &NodeCell) -> Result<Arc<Node>> {
     cell.get().and_then(Weak::upgrade).ok_or_else(closed)
 }
 
+/// Runs work on the thread of a node, and waits for it. The caller may be on a runtime of its own,
+/// which must not be entered twice.
+pub(crate) fn run_on<T: Send + 'static>(
+    runtime: &tokio::runtime::Handle,
+    work: impl Future<Output = T> + Send + 'static,
+) -> Result<T> {
+    let (sender, receiver) = crossbeam_channel::bounded(1);
+    runtime.spawn(async move { sender.send(work.await) });
+    let closed = |_| error!(Closed, "the broker is not open");
+    receiver.recv().map_err(closed)
+}
+
 /// How the cluster of a broker is, for the console. No method waits for the network or the disk.
 #[cfg(feature = "http")]
 pub(crate) struct Observer(Arc<Node>);
@@ -72,7 +84,8 @@ pub(crate) struct Handle {
     /// How long a call may block for a response. It has to be zero if the caller's thread also runs
     /// the node.
     timeout: Duration,
-    pub(crate) thread: Mutex<Option<JoinHandle<()>>>,
+    /// The thread of the node, and its runtime.
+    pub(crate) thread: Mutex<Option<(JoinHandle<()>, tokio::runtime::Handle)>>,
 }
 
 impl Handle {
@@ -252,8 +265,13 @@ impl Backend for Handle {
 
     fn close(&self) -> Result<()> {
         let result = node(&self.node).map_or(Ok(()), |node| wait_until_applied(&node));
+        let mut thread = self.thread.lock();
+        if let (Ok(node), Some((_, runtime))) = (node(&self.node), &*thread) {
+            // An error means that the node has stopped already.
+            let _ = run_on(runtime, node.hand_over());
+        }
         self.leave();
-        if let Some(thread) = self.thread.lock().take() {
+        if let Some((thread, _)) = thread.take() {
             // A panic of the thread was reported by the panic hook.
             let _ = thread.join();
         }

@@ -554,7 +554,8 @@ impl Controller {
                     "find hanging transactions",
                     self.abort_hanging(&shard).await,
                 );
-                report("transfer leadership", shard.spread_leaders().await);
+                let closing = self.statuses.closing_brokers();
+                report("transfer leadership", shard.spread_leaders(&closing).await);
             }
         }
     }

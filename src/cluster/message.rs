@@ -196,6 +196,9 @@ pub(crate) struct BrokerStatus {
     /// The broker's option `offsets_retention`. Brokers before level 3 do not tell it.
     #[serde(default)]
     pub(crate) offsets_retention: Duration,
+    /// The broker is about to stop, so it must not become the leader of a shard.
+    #[serde(default)]
+    pub(crate) is_closing: bool,
     /// By the number of the shard.
     pub(crate) replicas: BTreeMap<u32, ReplicaStatus>,
 }
@@ -240,6 +243,11 @@ pub(crate) struct MemberStatus {
 }
 
 impl BrokerStatus {
+    /// Whether the broker is closing, and has no leadership left to hand over.
+    pub(crate) fn has_left(&self) -> bool {
+        self.is_closing && self.replicas.values().all(|it| it.leader.is_none())
+    }
+
     /// The status without the figures that change all the time.
     pub(crate) fn outline(&self) -> Self {
         let mut outline = self.clone();

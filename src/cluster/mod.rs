@@ -95,7 +95,7 @@ pub use transport::tls::Tls;
 pub use transport::{Inbox, Lane, Transport};
 
 use crate::broker::{Broker, BrokerOptions, Peers};
-use crate::cluster::backend::{NodeCell, node};
+use crate::cluster::backend::{NodeCell, node, run_on};
 use crate::cluster::codec::{Mirrored, Wire};
 use crate::cluster::context::{JournalSizes, NodeOptions};
 use crate::cluster::controller::until_removed;
@@ -385,6 +385,31 @@ impl Cluster {
         self.run(async move { Ok(node.statuses.describe().await) })
     }
 
+    /// Lets other brokers lead the shards, because this one is about to be closed.
+    ///
+    /// [`Broker::close`] does this, too. Call it earlier if the broker serves Kafka's clients, so
+    /// that they know where to go when the server stops. The broker goes on working through the
+    /// other ones, but they count it as gone until it is opened again.
+    ///
+    /// A shard stays here if no other replica has caught up. If a successor fails meanwhile, this
+    /// waits for about twenty times [`round_trip_max`](Self::round_trip_max).
+    ///
+    #[doc = example!(cluster)]
+    /// cluster.hand_over()?;
+    /// assert!(cluster.ensure_ready().is_err());
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// `Closed` if the broker is not open.
+    #[doc(alias = "controlled.shutdown")]
+    pub fn hand_over(&self) -> Result<()> {
+        let node = node(&self.node)?;
+        self.run(async move {
+            node.hand_over().await;
+            Ok(())
+        })
+    }
+
     /// Removes a broker from the cluster, whether it is running or not.
     ///
     /// To replace a broker, this is not needed: open another one with the same number.
@@ -557,19 +582,13 @@ impl Cluster {
         })
     }
 
-    /// Runs work on the thread of the cluster. The caller may be on a runtime of its own, which
-    /// must not be entered twice.
+    /// Runs work on the thread of the cluster.
     fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
         let closed = || error!(Closed, "the broker is not open");
-        let (sender, receiver) = crossbeam_channel::bounded(1);
-        self.runtime
-            .get()
-            .ok_or_else(closed)?
-            .spawn(async move { sender.send(work.await) });
-        receiver.recv().map_err(|_| closed())?
+        run_on(self.runtime.get().ok_or_else(closed)?, work)?
     }
 }
 
@@ -627,6 +646,7 @@ impl Peers for Cluster {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
+        let runtime_handle = runtime.handle().clone();
         let run = async move {
             let start = async {
                 let node = Node::start(&weak.upgrade()?, options, random).await?;
@@ -675,7 +695,7 @@ impl Peers for Cluster {
         let ended = |_| Err(error!(Closed, "the thread of the cluster has ended"));
         let result = is_ready.recv().unwrap_or_else(ended);
         match result {
-            Ok(()) => *handle.thread.lock() = Some(thread),
+            Ok(()) => *handle.thread.lock() = Some((thread, runtime_handle)),
             // Wait until the address is free, so that the user can retry at once. A panic of the
             // thread was reported by the panic hook.
             Err(_) => drop(thread.join()),

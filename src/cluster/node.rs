@@ -14,6 +14,7 @@ use crate::cluster::repair::Repairs;
 use crate::cluster::replicas::{OLD, Replicas, remove_shard};
 use crate::cluster::router::Router;
 use crate::cluster::rpc::Incoming;
+use crate::cluster::shard::Shard;
 use crate::cluster::shards::Shards;
 use crate::cluster::state::State;
 use crate::cluster::status::Statuses;
@@ -291,6 +292,9 @@ impl Node {
                 false => self.bootstrap.obstacle(),
             });
         }
+        if self.statuses.is_closing() {
+            return Some("it is closing".to_owned());
+        }
         let cluster = self.statuses.describe_now();
         if let Some(shard) = cluster.all_shards().find(|shard| shard.leader.is_none()) {
             let mut causes = cluster.link_problems();
@@ -318,6 +322,29 @@ impl Node {
         Some(format!(
             "its replicas of the shards {shards:?} are catching up"
         ))
+    }
+
+    /// Lets other brokers lead the shards, so that none waits for an election when this one stops.
+    pub(crate) async fn hand_over(self: Arc<Self>) {
+        self.statuses.begin_closing();
+        // The other leaders hear of it first, or they might transfer a shard to this broker.
+        let cluster = self.statuses.describe().await;
+        let mut absent = self.statuses.closing_brokers();
+        let silent = cluster.brokers.iter().filter(|broker| !broker.is_alive);
+        absent.extend(silent.map(|broker| broker.number));
+        let begin = |shard: Arc<Shard>| {
+            let absent = absent.clone();
+            Types::spawn(async move { shard.hand_over(&absent).await })
+        };
+        let transfers: Vec<_> = self.shards.all().into_iter().map(begin).collect();
+        let mut has_led = false;
+        for transfer in transfers {
+            has_led |= transfer.await.unwrap_or(false);
+        }
+        if has_led {
+            // From now on, the others send no clients here.
+            self.statuses.exchange_with_all().await;
+        }
     }
 
     /// Stops all work of the node. Nothing is written after this has returned.

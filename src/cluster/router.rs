@@ -232,38 +232,36 @@ impl Router {
         let mut author = None;
         loop {
             let (_, mut epoch) = self.leadership(number);
-            let (leader, ticks) = match self.shards.get(number) {
+            match self.shards.get(number) {
                 Some(shard) if shard.is_member() && shard.ensure_running().is_ok() => {
-                    let (applied, leader) =
+                    let (applied, node) =
                         shard.with_metrics(|it| (it.last_applied, it.current_leader));
                     let last = applied.map(|entry| entry.leader_id);
                     if std::mem::replace(&mut author, last) != last {
                         epoch = epoch.max(shard.machine.with_state(|state| state.epoch).await);
                     }
                     let members = shard.members();
-                    let leader = leader.filter(|node| *node != shard.id || shard.has_majority());
-                    (
-                        leader.and_then(|node| Some(members.membership().get_node(&node)?.number)),
-                        1,
-                    )
+                    let leader = node.filter(|node| *node != shard.id || shard.has_majority());
+                    let leader = leader.and_then(|node| members.membership().get_node(&node));
+                    let leader = leader.map(|member| member.number);
+                    self.leadership.lock().insert(number, (leader, epoch));
+                    // Clients wait for the new leader and its epoch, so these must not take a tick.
+                    if node.is_some() && node != last.map(|author| author.node_id) {
+                        self.context.pause_before_retry().await;
+                    } else {
+                        Types::select2(self.context.tick(), shard.wait_for_other_leader(node))
+                            .await;
+                    }
                 }
                 _ => {
                     let (leader, its_epoch) =
                         self.ask_for_leadership(number).await.unwrap_or_default();
                     epoch = epoch.max(its_epoch);
-                    (
-                        leader,
-                        if leader.is_some() {
-                            LEADERSHIP_TICKS
-                        } else {
-                            1
-                        },
-                    )
+                    self.leadership.lock().insert(number, (leader, epoch));
+                    for _ in 0..leader.map_or(1, |_| LEADERSHIP_TICKS) {
+                        self.context.tick().await;
+                    }
                 }
-            };
-            self.leadership.lock().insert(number, (leader, epoch));
-            for _ in 0..ticks {
-                self.context.tick().await;
             }
         }
     }

@@ -75,6 +75,13 @@ pub(crate) struct Shard {
     appending_bytes: AtomicUsize,
 }
 
+/// The replica that is to lead next.
+struct Successor {
+    node: u64,
+    /// Whether it is on the broker that should lead the shard.
+    is_preferred: bool,
+}
+
 /// When the last checkpoint was written.
 #[derive(Default)]
 struct LastCheckpoint {
@@ -795,27 +802,74 @@ impl Shard {
     }
 
     /// Transfers the leadership to the shard's preferred voter, if that is alive and has caught up.
-    /// So each broker leads some of the shards.
-    pub(crate) async fn spread_leaders(&self) -> Result<()> {
-        let metrics = self.metrics();
-        let members = metrics.membership_config.membership();
-        let placement = self.context.metadata.placement();
-        let preferred = placement.preferred_leader(self.number);
-        let is_preferred = |node: &u64| members.get_node(node).map(|it| it.number) == preferred;
-        let candidates = members.voter_ids().filter(|node| {
-            *node != self.id && self.is_alive(&metrics, *node) && has_nearly_all(&metrics, *node)
-        });
+    /// So each broker leads some of the shards. The `absent` brokers are left out.
+    pub(crate) async fn spread_leaders(&self, absent: &BTreeSet<u32>) -> Result<()> {
+        let Some(Successor { node, is_preferred }) = self.choose_successor(absent) else {
+            return Ok(());
+        };
         // A leader that is no voter hands over to any voter, so that it can leave.
-        let has_vote = members.voter_ids().any(|node| node == self.id);
-        let best = candidates.max_by_key(is_preferred);
-        if let Some(next) = best.filter(|node| is_preferred(node) || !has_vote) {
-            self.raft
-                .trigger()
-                .transfer_leader(next)
-                .await
-                .map_err(fatal)?;
+        let has_vote = self.members().voter_ids().any(|voter| voter == self.id);
+        if is_preferred || !has_vote {
+            let trigger = self.raft.trigger();
+            trigger.transfer_leader(node).await.map_err(fatal)?;
         }
         Ok(())
+    }
+
+    /// Transfers the leadership to a broker that is not `absent`, and waits until that one leads.
+    /// Returns `false` if this replica does not lead, or if no other one could.
+    pub(crate) async fn hand_over(&self, absent: &BTreeSet<u32>) -> bool {
+        let successor = self.choose_successor(absent);
+        let Some(Successor { node, .. }) = successor.filter(|_| self.raft.is_leader()) else {
+            return false;
+        };
+        if self.raft.trigger().transfer_leader(node).await.is_ok() {
+            // The successor may need the vote of this replica. If it fails, there is an election.
+            let has_successor = |metrics: &RaftMetrics<Types>| {
+                metrics.current_leader.is_some_and(|it| it != self.id)
+            };
+            let timeout = self.context.timing().liveness_timeout();
+            let wait = self.raft.wait(Some(timeout));
+            let _ = wait.metrics(has_successor, "successor").await;
+        }
+        true
+    }
+
+    /// Chooses among the other voters that are alive and have caught up.
+    fn choose_successor(&self, absent: &BTreeSet<u32>) -> Option<Successor> {
+        let metrics = self.metrics();
+        let members = metrics.membership_config.membership();
+        let broker_of = |node: &u64| members.get_node(node).map(|it| it.number);
+        let can_lead = |node: &u64| {
+            *node != self.id
+                && broker_of(node).is_some_and(|broker| !absent.contains(&broker))
+                && self.is_alive(&metrics, *node)
+                && has_nearly_all(&metrics, *node)
+        };
+        let candidates: Vec<_> = members.voter_ids().filter(can_lead).collect();
+        let placement = self.context.metadata.placement();
+        let preferred_broker = placement.preferred_leader(self.number);
+        let preferred = candidates
+            .iter()
+            .find(|it| broker_of(it) == preferred_broker);
+        // The shards of one leader go to different brokers.
+        let turn = (self.number as usize).checked_rem(candidates.len())?;
+        Some(Successor {
+            node: *preferred.unwrap_or(&candidates[turn]),
+            is_preferred: preferred.is_some(),
+        })
+    }
+
+    /// Waits until this replica knows another leader than `known`, or none.
+    pub(crate) async fn wait_for_other_leader(&self, known: Option<u64>) {
+        // Unlike the other metrics, these do not change with each entry.
+        let mut metrics = self.raft.server_metrics();
+        while metrics.borrow_watched().current_leader == known {
+            if metrics.changed().await.is_err() {
+                // Raft has stopped.
+                return std::future::pending().await;
+            }
+        }
     }
 }
 

@@ -21,7 +21,7 @@ use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// A status that has not changed is sent again after this many heartbeats.
@@ -35,6 +35,8 @@ pub(crate) struct Statuses {
     shards: Arc<Shards>,
     /// Counts the statuses that this process has made.
     sequence: AtomicU64,
+    /// See [`BrokerStatus::is_closing`].
+    is_closing: AtomicBool,
     /// By node. This broker is not among them.
     heard: Mutex<BTreeMap<u64, Heard>>,
     /// The outline of the status that was last sent to all brokers, and when that was.
@@ -58,6 +60,7 @@ impl Statuses {
             context,
             shards,
             sequence: AtomicU64::new(0),
+            is_closing: AtomicBool::new(false),
             heard: Mutex::default(),
             sent: Mutex::default(),
             latest: Mutex::new(Arc::new(ClusterDescription::empty())),
@@ -164,7 +167,8 @@ impl Statuses {
             let addresses = &self.context.addresses;
             addresses.note(replica.id, &status.member.address);
         }
-        let is_urgent = status.is_full != heard.status.is_full;
+        let is_urgent =
+            status.is_full != heard.status.is_full || status.has_left() != heard.status.has_left();
         heard.status = status;
         heard.at = at;
         drop(all);
@@ -192,6 +196,7 @@ impl Statuses {
             free_bytes: context.space.free_bytes(),
             is_full: context.space.is_full(),
             offsets_retention: context.offsets_retention,
+            is_closing: self.is_closing(),
             replicas: open.chain(unopened).collect(),
         }
     }
@@ -222,7 +227,24 @@ impl Statuses {
     }
 
     fn is_alive(&self, heard: &Heard) -> bool {
-        Types::now() - heard.at < self.interval() + self.context.timing().liveness_timeout()
+        let silence_max = self.interval() + self.context.timing().liveness_timeout();
+        Types::now() - heard.at < silence_max && !heard.status.has_left()
+    }
+
+    /// Lets each later status say that this broker is closing.
+    pub(crate) fn begin_closing(&self) {
+        self.is_closing.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::Acquire)
+    }
+
+    /// The numbers of the other brokers that are closing, or were closed and have not returned.
+    pub(crate) fn closing_brokers(&self) -> BTreeSet<u32> {
+        let heard = self.heard.lock();
+        let closing = heard.values().filter(|heard| heard.status.is_closing);
+        closing.map(|heard| heard.status.member.number).collect()
     }
 }
 

@@ -1,7 +1,8 @@
 //! Brokers that are closed, fall silent, or cannot go on.
 
-use crate::threads::three;
-use annals::Result;
+use crate::threads::{Server, three, values, wait_for};
+use annals::cluster::ClusterDescription;
+use annals::{ErrorKind, Record, Result, TopicOptions};
 use std::sync::atomic::Ordering::SeqCst;
 
 #[test]
@@ -11,5 +12,50 @@ fn a_description_goes_by_fresh_responses() -> Result<()> {
     let cluster = servers[0].cluster.describe()?;
     assert!(!cluster.brokers[1].is_alive);
     assert_eq!(cluster.tolerated_failures(), 0);
+    Ok(())
+}
+
+/// The description of a cluster in which all three brokers are in sync.
+fn when_healthy(server: &Server) -> ClusterDescription {
+    let describe = || server.cluster.describe().ok();
+    wait_for("health", || {
+        describe().filter(|it| it.tolerated_failures() == 1)
+    })
+}
+
+#[test]
+fn a_broker_that_closes_leaves_no_shard_to_an_election() -> Result<()> {
+    let (_network, servers) = three();
+    let before = when_healthy(&servers[0]);
+    let leader = before.catalog.leader.unwrap();
+    servers[leader as usize - 1].broker.close()?;
+
+    // An election would begin only after several heartbeats are missing.
+    let after = servers[leader as usize % 3].cluster.describe()?;
+    assert!(!after.brokers[leader as usize - 1].is_alive);
+    for (before, after) in before.all_shards().zip(after.all_shards()) {
+        assert!(before.leader != Some(leader) || after.term > before.term);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_broker_that_has_handed_over_works_through_the_others() -> Result<()> {
+    let (_network, servers) = three();
+    let leader = when_healthy(&servers[0]).catalog.leader.unwrap();
+    let leaving = &servers[leader as usize - 1];
+    leaving.cluster.hand_over()?;
+    let refusal = leaving.cluster.ensure_ready().unwrap_err();
+    assert_eq!(refusal.kind(), ErrorKind::Unavailable);
+    wait_for("other leader", || {
+        let cluster = servers[leader as usize % 3].cluster.describe().ok()?;
+        let mut leaders = cluster.all_shards().map(|shard| shard.leader);
+        leaders
+            .all(|it| it.is_some_and(|it| it != leader))
+            .then_some(())
+    });
+    let orders = leaving.broker.create_topic("orders", TopicOptions::new())?;
+    orders.partition(0)?.append([Record::new("42")]).wait()?;
+    assert_eq!(values(&leaving.broker, "orders"), ["42"]);
     Ok(())
 }
