@@ -9,6 +9,7 @@ use crate::cluster::events::watch_shard;
 use crate::cluster::message::Request;
 use crate::cluster::metadata::InPartition;
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
+use crate::cluster::raft::is_shortage;
 use crate::cluster::raft::state_machine::initial_state;
 use crate::cluster::replica_log::ReplicaLog;
 use crate::cluster::router::Router;
@@ -576,7 +577,7 @@ impl Replicas {
             return Ok(false);
         }
         let result = match self.shards.get(number) {
-            Some(stopped) if error.kind() == ErrorKind::NoSpace => self.resume(&stopped).await,
+            Some(stopped) if is_shortage(&error) => self.resume(&stopped).await,
             _ => self.discard(number, error).await,
         };
         result.map(|()| self.shards.stop_of(number).is_none())
@@ -597,7 +598,7 @@ impl Replicas {
             let has_room = space.room() != Room::Full || free_bytes > last.free_bytes_min;
             let is_waiting = error.kind() == ErrorKind::NoSpace && !has_room;
             // A quota refuses writes although the disk reports free space.
-            let was_in_vain = error.kind() == ErrorKind::NoSpace && applied == last.applied;
+            let was_in_vain = is_shortage(error) && applied == last.applied;
             if is_waiting || at - last.at < if was_in_vain { last.pause } else { pause } {
                 return false;
             }
@@ -615,7 +616,7 @@ impl Replicas {
         true
     }
 
-    /// Lets a replica go on that has stopped because the disk was full.
+    /// Lets a replica go on that has stopped because the disk was full, or no file could be opened.
     async fn resume(self: &Arc<Self>, stopped: &Shard) -> Result<()> {
         let (broker, number) = (self.context.options.member.number, stopped.number);
         match stopped.resume().await {

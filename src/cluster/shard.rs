@@ -15,7 +15,7 @@ use crate::cluster::raft::log_store::{JOURNAL, Journal};
 use crate::cluster::raft::network::Network;
 use crate::cluster::raft::snapshot::IncomingSnapshot;
 use crate::cluster::raft::state_machine::StateMachine;
-use crate::cluster::raft::{Raft, config, fatal};
+use crate::cluster::raft::{Raft, config, fatal, is_shortage};
 use crate::cluster::rpc::Incoming;
 use crate::cluster::state::{Digest, Session, Snapshot, SnapshotMeta, State};
 use crate::cluster::transport::Lane;
@@ -201,7 +201,7 @@ impl Shard {
         Self::start(context, number, hard_state, journal, machine).await
     }
 
-    /// Returns a replica that goes on where this one has stopped for lack of space.
+    /// Returns a replica that goes on where this one has stopped for lack of space or files.
     pub(crate) async fn resume(&self) -> Result<Arc<Self>> {
         // An error means that Raft has stopped already.
         let _ = self.raft.shutdown().await;
@@ -282,9 +282,12 @@ impl Shard {
 
     /// Fails if this replica has stopped, for example because a write has failed.
     pub(crate) fn ensure_running(&self) -> Result<()> {
-        use ErrorKind::{Corrupt, Diverged, NoSpace, Unsupported};
+        use ErrorKind::{Corrupt, Diverged, Unsupported};
         match self.machine.failure() {
-            Some(error) if matches!(error.kind(), Corrupt | Diverged | Unsupported | NoSpace) => {
+            Some(error)
+                if matches!(error.kind(), Corrupt | Diverged | Unsupported)
+                    || is_shortage(error) =>
+            {
                 Err(error.clone())
             }
             Some(error) => Err(fatal(error)),

@@ -1,6 +1,7 @@
 //! The open replicas of this broker, and what they know about the brokers of the cluster.
 
 use crate::cluster::context::Context;
+use crate::cluster::raft::is_shortage;
 use crate::cluster::shard::Shard;
 use crate::replication::CATALOG;
 use crate::{Error, ErrorKind, Result};
@@ -29,7 +30,7 @@ pub(crate) struct Stop {
 impl Stop {
     pub(crate) fn new(shard: u32, error: Error) -> Self {
         let is_lasting = match error.kind() {
-            ErrorKind::NoSpace => false,
+            _ if is_shortage(&error) => false,
             // The replica of the catalog has the id of the node, so it cannot get a new one.
             ErrorKind::Corrupt => shard == CATALOG,
             _ => true,

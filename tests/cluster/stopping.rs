@@ -2,6 +2,7 @@
 
 use crate::threads::{Server, three, values, wait_for};
 use annals::cluster::ClusterDescription;
+use annals::disk::{Fault, Operation};
 use annals::{ErrorKind, Record, Result, TopicOptions};
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -57,5 +58,30 @@ fn a_broker_that_has_handed_over_works_through_the_others() -> Result<()> {
     let orders = leaving.broker.create_topic("orders", TopicOptions::new())?;
     orders.partition(0)?.append([Record::new("42")]).wait()?;
     assert_eq!(values(&leaving.broker, "orders"), ["42"]);
+    Ok(())
+}
+
+#[test]
+fn a_replica_goes_on_when_files_can_be_opened_again() -> Result<()> {
+    let (_network, servers) = three();
+    let starved = &servers[1];
+    let orders = servers[0]
+        .broker
+        .create_topic("orders", TopicOptions::new())?;
+    wait_for("topic", || starved.broker.topic("orders").ok());
+    for operation in [Operation::Open, Operation::Create] {
+        let fault = Fault::new(operation).error(ErrorKind::TooManyFiles);
+        starved.disk.inject(fault.forever());
+    }
+    orders.partition(0)?.append([Record::new("42")]).wait()?;
+    wait_for("stop", || {
+        let error = starved.cluster.ensure_ready().err();
+        error.filter(|it| it.kind() != ErrorKind::Unavailable)
+    });
+
+    starved.disk.clear_faults();
+    wait_for("recovery", || starved.cluster.ensure_ready().ok());
+    when_healthy(starved);
+    assert_eq!(values(&starved.broker, "orders"), ["42"]);
     Ok(())
 }

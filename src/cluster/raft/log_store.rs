@@ -53,7 +53,7 @@ impl Failure {
     /// kind says whether the replica can recover, so the error is kept here.
     pub(super) fn watch<T>(&self, result: Result<T>) -> io::Result<T> {
         result.map_err(|error| {
-            if matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::Corrupt) {
+            if super::is_shortage(&error) || error.kind() == ErrorKind::Corrupt {
                 self.0.get_or_init(|| error.clone());
             }
             error.into()

@@ -8,7 +8,7 @@ pub(super) mod state_machine;
 
 use crate::cluster::raft::state_machine::StateMachine;
 use crate::cluster::types::Types;
-use crate::{Error, Result};
+use crate::{Error, ErrorKind, Result};
 use openraft::{Config, ConfigError, SnapshotPolicy};
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,4 +45,10 @@ pub(crate) fn config(heartbeat: Duration) -> Result<Arc<Config>, ConfigError> {
 /// Converts an error of openraft.
 pub(crate) fn fatal(error: impl std::fmt::Display) -> Error {
     error!(Io, "the cluster: {error}")
+}
+
+/// Whether a replica has stopped for lack of something that can come back: space on the disk, or
+/// file descriptors. It can then go on where it was.
+pub(crate) fn is_shortage(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::TooManyFiles)
 }
