@@ -68,9 +68,8 @@ impl Observer {
         self.0.statuses.describe_now()
     }
 
-    /// Fails if a replica has stopped, so that the broker has to be opened again.
-    pub(crate) fn ensure_running(&self) -> Result<()> {
-        self.0.shards.ensure_recoverable()
+    pub(crate) fn ensure_alive(&self) -> Result<()> {
+        self.0.ensure_alive()
     }
 
     pub(crate) fn ensure_ready(&self) -> Result<()> {

@@ -368,6 +368,24 @@ impl Cluster {
         node(&self.node)?.ensure_ready()
     }
 
+    /// Checks that the broker does not need to be opened again.
+    ///
+    /// Unlike [`ensure_ready`](Self::ensure_ready), this succeeds while the broker waits for other
+    /// brokers, or for space on its disk. It never blocks.
+    ///
+    #[doc = example!(cluster)]
+    /// cluster.ensure_alive()?;
+    #[doc = example!(end)]
+    ///
+    /// # Errors
+    /// - `Unavailable`: the thread of the cluster has stood still for ten seconds, or longer with a
+    ///   high [`round_trip_max`](Self::round_trip_max). It may still go on.
+    /// - `Closed`: the broker is not open.
+    /// - The error of a replica that has stopped, and that the broker cannot recover.
+    pub fn ensure_alive(&self) -> Result<()> {
+        node(&self.node)?.ensure_alive()
+    }
+
     /// The brokers and shards of the cluster, and how they are.
     ///
     /// This asks the other brokers. One that does not respond within half a second, or five times

@@ -257,6 +257,16 @@ impl Node {
         }
     }
 
+    /// Fails if the broker is stuck, or if a replica has stopped and cannot be recovered. Waiting
+    /// for other brokers is no failure.
+    pub(crate) fn ensure_alive(&self) -> Result<()> {
+        if self.has_entered.load(Ordering::Acquire) {
+            // First, because a thread that is stuck may hold any other lock.
+            self.statuses.ensure_ticking()?;
+        }
+        self.shards.ensure_recoverable()
+    }
+
     /// Fails with what this broker is waiting for, or with the error of a replica that has stopped.
     /// This waits neither for the network nor for the disk.
     pub(crate) fn ensure_ready(&self) -> Result<()> {

@@ -41,6 +41,8 @@ pub(crate) struct Statuses {
     heard: Mutex<BTreeMap<u64, Heard>>,
     /// The outline of the status that was last sent to all brokers, and when that was.
     sent: Mutex<Option<(BrokerStatus, InstantOf<Types>)>>,
+    /// When the last tick came.
+    ticked_at: Mutex<InstantOf<Types>>,
     /// The description of the last tick, for callers that are in a hurry.
     latest: Mutex<Arc<ClusterDescription>>,
 }
@@ -63,15 +65,31 @@ impl Statuses {
             is_closing: AtomicBool::new(false),
             heard: Mutex::default(),
             sent: Mutex::default(),
+            ticked_at: Mutex::new(Types::now()),
             latest: Mutex::new(Arc::new(ClusterDescription::empty())),
         }
     }
 
     pub(crate) async fn publish_always(self: Arc<Self>) {
         loop {
+            *self.ticked_at.lock() = Types::now();
             self.publish();
             self.context.tick().await;
         }
+    }
+
+    /// Fails if the thread of the cluster has stood still for so long that the other brokers have
+    /// given up on this one.
+    pub(crate) fn ensure_ticking(&self) -> Result<()> {
+        let ticked_at = *self.ticked_at.lock();
+        let time = Types::now() - ticked_at;
+        if time > self.context.timing().broker_timeout() {
+            bail!(
+                Unavailable,
+                "the thread of the cluster has been stuck for {time:.0?}"
+            );
+        }
+        Ok(())
     }
 
     /// Measures the disk at each tick. A disk that hangs holds up only this task.

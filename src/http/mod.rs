@@ -31,7 +31,7 @@
 //! | `/groups` | all groups, with their members and their lag |
 //! | `/health` | the [`Health`](crate::Health) of the broker: failures and the times of syncs |
 //! | `/cluster` | the brokers, shards, replicas and problems of the cluster. `null` for a broker that works alone |
-//! | `/alive` | status 200, also while the broker is being opened. 503 if it was closed, or one of its replicas has stopped |
+//! | `/alive` | status 200, also while the broker is being opened. 503 if it was closed, is stuck, or has a replica that it cannot recover |
 //! | `/ready` | status 200 if the broker is open, and all shards of its cluster have a leader. Otherwise 503, with the reason |
 //! | `/records?topic=orders&count=20` | the last records of each partition. With `partition=0&from=42`, those from an offset on |
 //! | `/scan?topic=orders&text=refund` | a page of the records that match, merged by time, and a cursor for the next page |

@@ -61,7 +61,7 @@ impl BrokerSlot {
         broker.check()?;
         #[cfg(feature = "cluster")]
         if let Some(observer) = Observer::of(broker)? {
-            observer.ensure_running()?;
+            observer.ensure_alive()?;
         }
         Ok(())
     }

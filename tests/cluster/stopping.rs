@@ -1,10 +1,11 @@
 //! Brokers that are closed, fall silent, or cannot go on.
 
 use crate::threads::{Server, three, values, wait_for};
-use annals::cluster::ClusterDescription;
+use annals::cluster::{Cluster, ClusterDescription, Inbox, Lane, MemoryNetwork, Transport};
 use annals::disk::{Fault, Operation};
-use annals::{ErrorKind, Record, Result, TopicOptions};
+use annals::{Broker, ErrorKind, Record, Result, TopicOptions};
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, Mutex};
 
 #[test]
 fn a_description_goes_by_fresh_responses() -> Result<()> {
@@ -83,5 +84,41 @@ fn a_replica_goes_on_when_files_can_be_opened_again() -> Result<()> {
     wait_for("recovery", || starved.cluster.ensure_ready().ok());
     when_healthy(starved);
     assert_eq!(values(&starved.broker, "orders"), ["42"]);
+    Ok(())
+}
+
+/// A transport that blocks the thread of the cluster while the lock is held.
+#[derive(Debug)]
+struct Blocking<T>(T, Arc<Mutex<()>>);
+
+impl<T: Transport> Transport for Blocking<T> {
+    fn start(&self, inbox: Inbox) -> Result<()> {
+        self.0.start(inbox)
+    }
+
+    fn send(&self, to: &str, lane: Lane, frame: Vec<u8>) {
+        drop(self.1.lock());
+        self.0.send(to, lane, frame);
+    }
+
+    fn close(&self) {
+        self.0.close();
+    }
+}
+
+#[test]
+fn a_broker_whose_thread_is_stuck_is_not_alive() -> Result<()> {
+    let (network, lock) = (MemoryNetwork::new(), Arc::<Mutex<()>>::default());
+    let first = Cluster::new(1, "1", Blocking(network.transport("1"), lock.clone()));
+    let _first = Broker::options().cluster(first.clone()).open_in_memory()?;
+    let second = Cluster::new(2, "2", network.transport("2")).peers(["1"]);
+    let _second = Broker::options().cluster(second).open_in_memory()?;
+    first.ensure_alive()?;
+
+    let blocked = lock.lock();
+    let error = wait_for("failure", || first.ensure_alive().err());
+    assert_eq!(error.kind(), ErrorKind::Unavailable);
+    drop(blocked);
+    wait_for("recovery", || first.ensure_alive().ok());
     Ok(())
 }
