@@ -122,6 +122,8 @@ pub(crate) struct Leaders {
     pub(crate) cluster_id: Option<u128>,
     /// The number of this broker.
     pub(crate) this_broker: u32,
+    /// This broker was removed from its cluster, so all else here is outdated.
+    pub(crate) is_removed: bool,
     /// The numbers of all brokers, in sorted order.
     pub(crate) brokers: Vec<u32>,
     /// By number: the `host:port` of each broker that serves Kafka's clients. Empty if the broker

@@ -246,6 +246,7 @@ impl Backend for Handle {
         let node = node(&self.node)?;
         let mut leaders = node.router.leaders();
         node.statuses.complete(&mut leaders);
+        leaders.is_removed = node.is_removed();
         Ok(leaders)
     }
 

@@ -108,6 +108,25 @@ impl Bootstrap {
         Err(Error::new(ErrorKind::Conflict, message))
     }
 
+    /// Returns when another broker confirms that this one was removed. The leader sends no entries
+    /// to a removed broker, so its own catalog may never say so.
+    pub(crate) async fn wait_for_removal(&self, statuses: &Statuses) {
+        let (rpc, request) = (&self.context.rpc, Request::Starts(self.context.id));
+        loop {
+            self.context.tick().await;
+            if self.shards.catalog().is_member() && !statuses.is_unknown_to_leader() {
+                continue;
+            }
+            for address in self.shards.addresses() {
+                let timeout = self.context.request_timeout();
+                let starts = rpc.call::<u64>(&address, Lane::Control, &request, timeout);
+                if starts.await.is_ok_and(|starts| starts == u64::MAX) {
+                    return;
+                }
+            }
+        }
+    }
+
     /// Stores the id of the cluster, and only then accepts messages that have it.
     pub(crate) async fn adopt_cluster(&self, id: ClusterId) -> Result<()> {
         let name = self.context.options.cluster_name.clone();

@@ -41,6 +41,8 @@ pub(crate) struct Node {
     bootstrap: Bootstrap,
     /// Whether [`Node::enter`] has succeeded.
     has_entered: AtomicBool,
+    /// Whether another broker has confirmed that this one was removed.
+    is_removed: AtomicBool,
 }
 
 impl Node {
@@ -126,6 +128,7 @@ impl Node {
             )),
             statuses,
             has_entered: AtomicBool::new(false),
+            is_removed: AtomicBool::new(false),
             context,
             shards,
             router,
@@ -222,9 +225,23 @@ impl Node {
         self.context.spawn(self.repairs.clone().scan_always());
         self.bootstrap.finish_founding(&self.statuses).await?;
         self.has_entered.store(true, Ordering::Release);
-
+        self.context.spawn(self.clone().watch_removal());
         self.statuses.publish();
         Ok(())
+    }
+
+    async fn watch_removal(self: Arc<Self>) {
+        self.bootstrap.wait_for_removal(&self.statuses).await;
+        self.is_removed.store(true, Ordering::Release);
+        let broker = self.context.options.member.number;
+        tracing::warn!(
+            broker,
+            "the broker was removed from its cluster, and can be stopped"
+        );
+    }
+
+    pub(crate) fn is_removed(&self) -> bool {
+        self.is_removed.load(Ordering::Acquire)
     }
 
     /// Starts the tasks that each shard needs on every broker, also for shards that are added later.
@@ -296,7 +313,7 @@ impl Node {
 
     fn obstacle(&self) -> Option<String> {
         let has_entered = self.has_entered.load(Ordering::Acquire);
-        if !self.shards.catalog().is_member() {
+        if self.is_removed() || !self.shards.catalog().is_member() {
             return Some(match has_entered {
                 true => "it was removed from its cluster".to_owned(),
                 false => self.bootstrap.obstacle(),

@@ -444,6 +444,15 @@ impl Statuses {
         members.into_keys().collect()
     }
 
+    /// Whether another broker leads the catalog, and does not list this node.
+    pub(crate) fn is_unknown_to_leader(&self) -> bool {
+        let heard = self.heard.lock();
+        let alive = heard.values().filter(|heard| self.is_alive(heard));
+        let alive: Vec<_> = alive.map(|heard| &*heard.status).collect();
+        let leader = find_leader(CATALOG, &alive);
+        leader.is_some_and(|(_, leader)| !leader.members.contains_key(&self.context.id))
+    }
+
     /// The replicas of this broker that the leader of a shard lists, by their ids.
     fn own_members(&self, shard: u32) -> BTreeMap<u64, MemberStatus> {
         let own = self.context.options.member.number;

@@ -419,8 +419,8 @@ impl Call {
 
     /// Waits for a receipt of a partition. `None` if this broker knows no leader for it any more.
     ///
-    /// A broker that is cut off from its cluster would wait until the receipt times out, while the
-    /// client could go on at the new leader.
+    /// A broker that is cut off or removed would wait until the receipt times out, while the client
+    /// could go on at the new leader.
     pub(crate) async fn wait_for_leader<T: Clone>(
         &self,
         receipt: &Receipt<T>,
@@ -434,8 +434,9 @@ impl Call {
             if let Some(result) = self.wait_until(next_check, finish).await {
                 return result.map(Some);
             }
-            let leadership = self.broker().leaders()?.of(topic, partition.id().partition);
-            if leadership.leader.is_none() {
+            let leaders = self.broker().leaders()?;
+            let leadership = leaders.of(topic, partition.id().partition);
+            if leadership.leader.is_none() || leaders.is_removed {
                 return Ok(None);
             }
             next_check = Instant::now() + LEADER_CHECK_INTERVAL;

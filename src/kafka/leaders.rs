@@ -37,6 +37,10 @@ impl ClusterView {
     /// `own` is the address of this broker for the client that asks.
     pub(crate) fn new(broker: &Broker, own: &Endpoint) -> Result<Self> {
         let leaders = broker.leaders()?;
+        if leaders.is_removed {
+            // The client loses its connection, and turns to another broker.
+            bail!(Closed, "this broker was removed from its cluster");
+        }
         let this_broker = to_i32(leaders.this_broker);
         let others = leaders.client_addresses.iter();
         let others = others.filter(|(number, _)| !leaders.offline.contains(number));

@@ -560,3 +560,21 @@ fn a_detached_broker_hides_the_leader_epochs_of_its_cluster() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn a_removed_broker_serves_no_client() -> Result<()> {
+    let network = MemoryNetwork::new();
+    let first = Cluster::new(1, "1", network.transport("1"));
+    let _first = open(&first, &SimDisk::new(1));
+    let second = Cluster::new(2, "2", network.transport("2")).peers(["1"]);
+    let server = KafkaServer::bind(&open(&second, &SimDisk::new(2)), "127.0.0.1:0")?;
+    let is_served = || {
+        let mut client = Client::connect(server.address());
+        client.send(12, &metadata("orders"));
+        client.read_frame().is_some()
+    };
+    assert!(is_served());
+    first.remove(2)?;
+    wait_for("the refusal", || (!is_served()).then_some(()));
+    Ok(())
+}
