@@ -42,6 +42,13 @@ const LOGIN_APIS: [i16; 3] = [
     <SaslAuthenticateRequest as KafkaRequest>::API_KEY.value(),
 ];
 
+/// The APIs whose responses may wait for other clients. A server that is closing does not.
+const WAITING_APIS: [i16; 3] = [
+    <FetchRequest as KafkaRequest>::API_KEY.value(),
+    <JoinGroupRequest as KafkaRequest>::API_KEY.value(),
+    <SyncGroupRequest as KafkaRequest>::API_KEY.value(),
+];
+
 struct Api {
     key: i16,
     versions: RangeInclusive<i16>,
@@ -203,13 +210,18 @@ impl Request {
     }
 
     pub(crate) fn is_produce(&self) -> bool {
-        self.frame.starts_with(&PRODUCE.to_be_bytes())
+        self.has_key(PRODUCE)
+    }
+
+    fn has_key(&self, key: i16) -> bool {
+        self.frame.starts_with(&key.to_be_bytes())
     }
 }
 
 /// A request whose work has begun. Dropping it abandons the response, but not an append.
 pub(crate) struct PendingResponse {
     pub(crate) is_produce: bool,
+    pub(crate) waits_for_clients: bool,
     state: State,
     needs: Arc<Mutex<Needs>>,
     _request_memory: Reservation,
@@ -232,9 +244,11 @@ pub(crate) struct Response {
 /// Begins a request. Its appends have their places in the logs when this returns.
 pub(crate) fn begin(session: &Arc<Session>, request: Request, waker: &Waker) -> PendingResponse {
     let (is_produce, needs) = (request.is_produce(), Arc::default());
+    let waits_for_clients = WAITING_APIS.iter().any(|key| request.has_key(*key));
     let state = dispatch(session, request.frame.into(), &needs);
     let mut pending = PendingResponse {
         is_produce,
+        waits_for_clients,
         state: state.unwrap_or_else(|error| State::Done(Reply::Close(error))),
         needs,
         _request_memory: request.memory,

@@ -25,13 +25,16 @@ use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 /// How often a request that waits for the cluster checks that its partition still has a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a server that is closing waits for the responses to requests that have begun.
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What all connections of a server share.
 pub(crate) struct Service {
@@ -51,7 +54,7 @@ pub(crate) struct Service {
     advertised: Option<Endpoint>,
     /// By id. It is a cache: an entry may be missing, or belong to a topic that was deleted.
     topic_names: Mutex<HashMap<u128, Arc<str>>>,
-    is_closed: AtomicBool,
+    closed_at: OnceLock<Instant>,
 }
 
 /// What the server knows of one client.
@@ -146,7 +149,7 @@ impl Service {
             caught_up_epoch: Mutex::default(),
             offered_member_ids: Mutex::default(),
             topic_names: Mutex::default(),
-            is_closed: AtomicBool::new(false),
+            closed_at: OnceLock::new(),
         }))
     }
 
@@ -182,15 +185,24 @@ impl Service {
         self.advertised.clone().unwrap_or_else(|| local.into())
     }
 
+    /// Lets the connections read no further request.
     pub(crate) fn close(&self) {
-        self.is_closed.store(true, Ordering::SeqCst);
+        self.closed_at.get_or_init(Instant::now);
     }
 
     pub(crate) fn ensure_open(&self) -> Result<()> {
-        if self.is_closed.load(Ordering::SeqCst) {
+        if self.closed_at.get().is_some() {
             bail!(Closed, "the server was closed");
         }
         Ok(())
+    }
+
+    /// Like [`Service::ensure_open`], but leaves [`CLOSE_TIMEOUT`] to the requests that have begun.
+    pub(crate) fn ensure_may_respond(&self) -> Result<()> {
+        match self.closed_at.get() {
+            Some(closed_at) if closed_at.elapsed() >= CLOSE_TIMEOUT => self.ensure_open(),
+            _ => Ok(()),
+        }
     }
 
     /// The topic with the committed offsets, which monitoring tools read. A cluster has none.

@@ -186,6 +186,7 @@ impl Connection {
             if request.is_some() {
                 return Ok(request);
             }
+            self.session.service.ensure_open()?;
             self.socket().ensure_time_is_left().map_err(|_| {
                 error!(
                     BufferFull,
@@ -222,6 +223,11 @@ impl Connection {
         };
         let mut next_check = None;
         while !pending.poll(waker) {
+            let service = &self.session.service;
+            service.ensure_may_respond()?;
+            if pending.waits_for_clients {
+                service.ensure_open()?;
+            }
             let now = Instant::now();
             let check = next_check.get_or_insert(now + self.check_interval);
             if *check <= now {
@@ -230,7 +236,6 @@ impl Connection {
             }
             let until = pending.deadline().map_or(*check, |it| it.min(*check));
             self.signal.wait(until.saturating_duration_since(now));
-            self.session.service.ensure_open()?;
         }
         let response = pending.finish();
         if let Some(frame) = &response.frame {
@@ -244,6 +249,10 @@ impl Connection {
 
     /// Fails if the client has closed the connection. Its fetch could wait for a long time.
     fn ensure_client_waits(&mut self) -> Result<()> {
+        if self.session.service.ensure_open().is_err() {
+            // The server reads no more, so it cannot tell.
+            return Ok(());
+        }
         self.socket().reading = Reading::Available;
         self.set_timeout(TRANSFER_TIMEOUT);
         match self.stream.fill_buf() {
@@ -321,7 +330,6 @@ struct Socket {
 
 impl Socket {
     fn ensure_time_is_left(&self) -> io::Result<()> {
-        self.session.service.ensure_open()?;
         if Instant::now() >= self.deadline {
             let message = "the client was idle or too slow";
             return Err(io::Error::new(io::ErrorKind::TimedOut, message));
@@ -337,6 +345,10 @@ impl Socket {
     ) -> io::Result<usize> {
         use io::ErrorKind::*;
         loop {
+            match direction {
+                Direction::Read => self.session.service.ensure_open()?,
+                Direction::Write => self.session.service.ensure_may_respond()?,
+            }
             self.ensure_time_is_left()?;
             match self.tcp.transfer(direction, &mut call) {
                 Err(error) if matches!(error.kind(), WouldBlock | Interrupted) => {}
@@ -350,7 +362,10 @@ impl Read for Socket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self.reading {
             Reading::Wait => self.retry(Direction::Read, |mut tcp| tcp.read(buffer)),
-            Reading::Available => self.tcp.read_available(buffer),
+            Reading::Available => {
+                self.session.service.ensure_open()?;
+                self.tcp.read_available(buffer)
+            }
         }
     }
 }

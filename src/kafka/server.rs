@@ -1,7 +1,7 @@
 //! The listener, and the threads of the connections.
 
 use crate::broker::Broker;
-use crate::kafka::call::{Service, Session};
+use crate::kafka::call::{CLOSE_TIMEOUT, Service, Session};
 use crate::kafka::connection;
 use crate::kafka::options::KafkaOptions;
 use crate::{Error, ErrorKind, Result};
@@ -24,7 +24,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Serves a broker to Kafka's clients, until it is dropped.
 ///
 /// It has one thread that accepts connections, and one for each connection. It keeps the broker
-/// open. Dropping it closes the port and all connections, and waits for their threads.
+/// open. Dropping it closes the port, answers the requests that have begun, and closes the
+/// connections. It waits for at most five seconds for these requests, and not at all for fetches
+/// and members that wait for other clients.
 ///
 /// ```
 /// use annals::{Broker, kafka::KafkaServer};
@@ -232,11 +234,14 @@ impl Drop for KafkaServer {
             _ => {}
         }
         let mut open = connections.open.lock();
-        for connection in open.values() {
-            let _ = connection.tcp.shutdown(Shutdown::Both);
-            connection.thread.unpark();
-        }
         let has_ended = &connections.has_ended;
+        for how in [Shutdown::Read, Shutdown::Both] {
+            for connection in open.values() {
+                let _ = connection.tcp.shutdown(how);
+                connection.thread.unpark();
+            }
+            has_ended.wait_while_for(&mut open, |open| !open.is_empty(), CLOSE_TIMEOUT);
+        }
         has_ended.wait_while(&mut open, |open| !open.is_empty());
         drop(open);
         if let Some(acceptor) = self.acceptor.take()

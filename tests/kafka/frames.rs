@@ -222,6 +222,34 @@ fn dropping_the_server_ends_long_polls_and_frees_the_port() {
 }
 
 #[test]
+fn dropping_the_server_answers_a_request_that_has_begun() {
+    let disk = annals::disk::SimDisk::new(1);
+    let broker = Broker::options().open_in(disk.root()).unwrap();
+    let server = annals::kafka::KafkaServer::bind(&broker, "127.0.0.1:0").unwrap();
+    let (mut idle, mut busy) = (
+        Client::connect(server.address()),
+        Client::connect(server.address()),
+    );
+    idle.topic("orders");
+    assert_eq!(busy.produce("orders", 0, batch()), (0, 0));
+
+    let (resume, resumed) = std::sync::mpsc::channel::<()>();
+    let resumed = std::sync::Mutex::new(resumed);
+    disk.on_sync(move || {
+        let _ = resumed.lock().unwrap().recv();
+    });
+    busy.send(9, &produce("orders", 0, batch()));
+    let log = broker.topic("orders").unwrap().partition(0).unwrap();
+    wait_for("the append", || (log.log_end_offset() == 6).then_some(()));
+    let closing = std::thread::spawn(move || drop(server));
+    assert!(idle.is_closed());
+    drop(resume);
+    assert_eq!(produced(busy.receive(9)), (0, 3));
+    assert!(busy.is_closed());
+    closing.join().unwrap();
+}
+
+#[test]
 fn options_outside_their_limits_are_refused() {
     let broker = Broker::options().open_in_memory().unwrap();
     for (word, options) in [
