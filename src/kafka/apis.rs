@@ -201,7 +201,10 @@ impl Request {
         };
         // Otherwise anybody who can connect could keep the memory from the users.
         let bytes = if session.is_logged_in() { bytes } else { 0 };
-        let memory = session.service.memory.reserve(bytes, timeout);
+        let memory = session
+            .service
+            .memory
+            .reserve(&session.principal(), bytes, timeout);
         Ok(memory.map(|memory| {
             let mut frame = vec![0; len];
             frame[..key.len()].copy_from_slice(&key);

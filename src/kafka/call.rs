@@ -14,11 +14,13 @@ use crate::kafka::leaders::ClusterView;
 use crate::kafka::memory::{Memory, Reservation};
 use crate::kafka::options::KafkaOptions;
 use crate::kafka::scram::{Challenge, Hash};
+use crate::kafka::shares::{Principal, Warnings};
 use crate::kafka::stored::is_server_topic;
 use crate::kafka::users::Users;
 use crate::kafka::wire::{Endpoint, StrBytes, Uuid};
 use crate::partition::Partition;
 use crate::receipt::Receipt;
+use crate::record::RECORDS_LEN_MAX;
 use crate::topic::Topic;
 use crate::{Error, Result};
 use parking_lot::Mutex;
@@ -33,6 +35,9 @@ use std::time::{Duration, Instant};
 /// How often a request that waits for the cluster checks that its partition still has a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The longest wait for the memory in which a batch is decompressed.
+const DECOMPRESSION_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// How long a server that is closing waits for the responses to requests that have begun.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -44,8 +49,9 @@ pub(crate) struct Service {
     pub(crate) group_settings: GroupSettingsStore,
     pub(crate) gaps: Gaps,
     pub(crate) memory: Arc<Memory>,
-    /// Limits how many compressed batches are checked at a time. Each may expand to many megabytes.
-    pub(crate) decompression: Arc<Memory>,
+    /// Limits how many batches are decompressed at a time. Each may expand to many megabytes.
+    decompression: Arc<Memory>,
+    pub(crate) warnings: Warnings,
     /// The last leader epoch in which this broker has caught up as the coordinator.
     pub(crate) caught_up_epoch: Mutex<Option<u32>>,
     /// The ids with which new classic members were told to join, the newest first.
@@ -136,7 +142,7 @@ impl Service {
         broker.check_writable()?;
         let advertised = options.advertised.as_deref().map(str::parse).transpose();
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        let decompressed_bytes = processors.min(8) * crate::record::RECORDS_LEN_MAX;
+        let decompressed_bytes = processors.min(8) * RECORDS_LEN_MAX;
         Ok(Arc::new(Self {
             broker: broker.clone(),
             users: Users::new(broker, std::mem::take(&mut options.passwords))?,
@@ -144,6 +150,7 @@ impl Service {
             gaps: Gaps::default(),
             memory: Memory::new(options.memory_bytes_max),
             decompression: Memory::new(decompressed_bytes),
+            warnings: Warnings::new(),
             advertised: advertised.map_err(|error: Error| error.at("the advertised address"))?,
             options,
             caught_up_epoch: Mutex::default(),
@@ -267,6 +274,14 @@ impl Session {
 
     pub(crate) fn is_logged_in(&self) -> bool {
         matches!(*self.login.lock(), Login::Done(_))
+    }
+
+    pub(crate) fn principal(&self) -> Principal {
+        match &*self.login.lock() {
+            Login::Done(None) => Principal::Anyone,
+            Login::Done(Some(user)) => Principal::User(user.clone()),
+            _ => Principal::stranger(self.client_address.ip()),
+        }
     }
 
     /// Whether the next frame is a message of the login without a header.
@@ -468,6 +483,19 @@ impl Call {
 
     /// Counts the response against the server's memory until it is written.
     pub(crate) fn count_response_bytes(&self, bytes: usize) {
-        self.needs.lock().memory = self.service().memory.count(bytes);
+        let memory = self
+            .service()
+            .memory
+            .count(&self.session.principal(), bytes);
+        self.needs.lock().memory = memory;
+    }
+
+    /// Blocks until there is memory to decompress one batch.
+    pub(crate) fn reserve_decompression(&self) -> Answer<Reservation> {
+        self.service().ensure_may_respond()?;
+        let (memory, principal) = (&self.service().decompression, self.session.principal());
+        let reservation = memory.reserve(&principal, RECORDS_LEN_MAX, DECOMPRESSION_TIMEOUT);
+        reservation
+            .ok_or_else(|| refusal!(REQUEST_TIMED_OUT, "too many batches are being decompressed"))
     }
 }

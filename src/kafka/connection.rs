@@ -35,7 +35,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(if cfg!(windows) { 1 } else
 const READ_BUFFER_LEN: usize = 8 << 10;
 
 /// Serves a client until it leaves, breaks a rule, or the server is closed.
-pub(crate) fn serve(tcp: Arc<TcpStream>, session: Arc<Session>) -> Result<()> {
+///
+/// `admit` is called when the client has logged in, and can refuse the client.
+pub(crate) fn serve(
+    tcp: Arc<TcpStream>,
+    session: Arc<Session>,
+    admit: &dyn Fn() -> Result<()>,
+) -> Result<()> {
     let options = &session.service.options;
     let check_interval = CHECK_INTERVAL.min(options.idle_max / 2);
     tcp.set_nodelay(true)?;
@@ -62,7 +68,7 @@ pub(crate) fn serve(tcp: Arc<TcpStream>, session: Arc<Session>) -> Result<()> {
         login_deadline: Some(login_deadline),
         check_interval,
     };
-    connection.run()
+    connection.run(admit)
 }
 
 struct Connection {
@@ -96,9 +102,14 @@ enum Reading {
 }
 
 impl Connection {
-    fn run(&mut self) -> Result<()> {
+    fn run(&mut self, admit: &dyn Fn() -> Result<()>) -> Result<()> {
         let waker = Waker::from(self.signal.clone());
+        let mut is_admitted = false;
         loop {
+            if !is_admitted && self.session.is_logged_in() {
+                admit()?;
+                is_admitted = true;
+            }
             // The appends of further requests can share the sync that the earlier ones wait for.
             // Any other request has to see what the earlier ones did.
             let reading = match self.pending.back() {

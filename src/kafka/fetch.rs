@@ -103,7 +103,7 @@ impl Read {
         let bytes_max = usize::try_from(request.max_bytes).unwrap_or(0);
         let bytes_max = bytes_max
             .min(FETCH_BYTES_MAX)
-            .min(call.service().memory.free_bytes());
+            .min(call.service().memory.free_bytes(&call.session.principal()));
         let isolation = isolation(request.isolation_level);
         let mut read = Self {
             wants_purges: protocol::purges::is_requested(&request.unknown_tagged_fields),
@@ -364,6 +364,9 @@ async fn acknowledged_offsets(
     let level = topic.options().read_level;
     // With acks=1, a lone broker acknowledges records before they are visible at this level.
     sync_before(call, &partition, level, u64::MAX).await?;
+    // A search by time decodes records.
+    let searches = matches!(query, OffsetQuery::Time(_) | OffsetQuery::MaxTimestamp);
+    let _memory = searches.then(|| call.reserve_decompression()).transpose()?;
     call.read(partition.offsets(query, level), topic, &partition)
         .await
 }

@@ -1,5 +1,6 @@
 //! The limit on the memory that the requests and responses of all connections take together.
 
+use crate::kafka::shares::{Principal, Shares};
 use parking_lot::{Condvar, Mutex};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,64 +12,63 @@ use std::time::Duration;
 const UNCOUNTED_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) struct Memory {
-    bytes_max: usize,
-    used_bytes: Mutex<usize>,
+    bytes: Mutex<Shares>,
     released: Condvar,
 }
 
 /// Bytes that count as used until this is dropped.
 #[derive(Default)]
-pub(crate) struct Reservation(Option<(Arc<Memory>, usize)>);
+pub(crate) struct Reservation(Option<(Arc<Memory>, Principal, usize)>);
 
 impl Memory {
     pub(crate) fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Self {
-            bytes_max,
-            used_bytes: Mutex::new(0),
+            bytes: Mutex::new(Shares::new(bytes_max)),
             released: Condvar::new(),
         })
     }
 
-    /// Waits until `bytes` are free, and reserves them. `None` after the timeout.
+    /// Waits until a principal may take `bytes`, and reserves them. `None` after the timeout.
     pub(crate) fn reserve(
         self: &Arc<Self>,
+        principal: &Principal,
         bytes: usize,
         timeout: Duration,
     ) -> Option<Reservation> {
         if bytes <= UNCOUNTED_BYTES_MAX {
             return Some(Reservation::default());
         }
-        let bytes = bytes.min(self.bytes_max);
-        let lacks_room = |used: &mut usize| bytes > self.bytes_max.saturating_sub(*used);
-        let mut used = self.used_bytes.lock();
-        self.released.wait_while_for(&mut used, lacks_room, timeout);
-        if lacks_room(&mut used) {
+        let mut shares = self.bytes.lock();
+        let bytes = bytes.min(shares.max());
+        let lacks_room = |shares: &mut Shares| bytes > shares.room(principal);
+        self.released
+            .wait_while_for(&mut shares, lacks_room, timeout);
+        if lacks_room(&mut shares) {
             return None;
         }
-        *used += bytes;
-        Some(Reservation(Some((self.clone(), bytes))))
+        shares.take(principal, bytes);
+        Some(Reservation(Some((self.clone(), principal.clone(), bytes))))
     }
 
     /// Counts memory that is allocated already, also beyond the limit.
-    pub(crate) fn count(self: &Arc<Self>, bytes: usize) -> Reservation {
+    pub(crate) fn count(self: &Arc<Self>, principal: &Principal, bytes: usize) -> Reservation {
         if bytes <= UNCOUNTED_BYTES_MAX {
             return Reservation::default();
         }
-        *self.used_bytes.lock() += bytes;
-        Reservation(Some((self.clone(), bytes)))
+        self.bytes.lock().take(principal, bytes);
+        Reservation(Some((self.clone(), principal.clone(), bytes)))
     }
 
-    /// How many bytes a response may take now.
-    pub(crate) fn free_bytes(&self) -> usize {
-        let free = self.bytes_max.saturating_sub(*self.used_bytes.lock());
-        free.max(UNCOUNTED_BYTES_MAX)
+    /// How many bytes a response to a principal may take now.
+    pub(crate) fn free_bytes(&self, principal: &Principal) -> usize {
+        self.bytes.lock().room(principal).max(UNCOUNTED_BYTES_MAX)
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        if let Some((memory, bytes)) = &self.0 {
-            *memory.used_bytes.lock() -= bytes;
+        if let Some((memory, principal, bytes)) = &self.0 {
+            memory.bytes.lock().give_back(principal, *bytes);
             memory.released.notify_all();
         }
     }

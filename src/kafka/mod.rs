@@ -23,7 +23,7 @@
 //     coordination  the way of such a function to the coordinator of the groups
 //     call          what such a function can use: the broker, the client, permissions, a timeout
 //     leaders  options  users  group_settings  stored  access  tls  memory  partition_lists  socket
-//     gaps
+//     gaps  shares
 
 mod access;
 mod apis;
@@ -47,6 +47,7 @@ mod produce;
 mod replicas;
 mod sasl;
 mod server;
+mod shares;
 mod socket;
 mod stored;
 mod tls;

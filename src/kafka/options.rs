@@ -173,14 +173,18 @@ impl KafkaOptions {
         ///
         /// The default is 512 MiB. It must not be less than `request_bytes_max`. At the limit,
         /// large requests wait and fetches return fewer records. Messages up to 64 KiB are not
-        /// counted, and a fetch can always return one batch.
+        /// counted, and a fetch can always return one batch. A user gets half of what the other
+        /// users leave.
         #[doc(alias = "queued.max.request.bytes")]
         memory_bytes_max: usize => memory_bytes_max;
 
-        /// The most connections at a time. Further ones are closed at once.
+        /// The most connections at a time.
         ///
         /// The default is 4096. Each has a thread and a file descriptor, and a client opens two or
-        /// three.
+        /// three. They get at most a quarter of the files that the process may open.
+        ///
+        /// A user gets half of what the other users leave, and before the login so does an address.
+        /// At the limit, the oldest connection without a login is closed, or else the new one.
         #[doc(alias = "max.connections")]
         connections_max: usize => connections_max;
 

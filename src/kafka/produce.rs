@@ -23,7 +23,7 @@ use crate::kafka::wire::{
 use crate::log::ProducerDescription;
 use crate::partition::{Condition, Partition};
 use crate::receipt::{Durability, Receipt};
-use crate::record::{BatchRef, Compression, RECORDS_LEN_MAX, SealedBatch, TimestampSource};
+use crate::record::{BatchRef, Compression, SealedBatch, TimestampSource};
 use crate::settings::Compaction;
 use crate::topic::Topic;
 
@@ -37,9 +37,6 @@ const ACKS_NONE: i16 = 0;
 const ACKS_LEADER: i16 = 1;
 /// The client wants a response when the records are as safe as their topic makes them.
 const ACKS_ALL: i16 = -1;
-
-/// The longest wait for the memory in which a batch is decompressed.
-const DECOMPRESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// All partitions of a request together wait this long while the queues of a cluster are full.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -197,15 +194,10 @@ fn record_errors(
 /// Waits for the memory that the check of a client's batch needs if the batch is compressed.
 fn reserve_decompression(call: &Call, bytes: &[u8]) -> Answer<Reservation> {
     let compression = BatchRef::unverified(bytes).and_then(|batch| batch.compression().ok());
-    let needed_bytes = if compression.is_some_and(|it| it != Compression::None) {
-        RECORDS_LEN_MAX
-    } else {
-        0
-    };
-    let memory = &call.service().decompression;
-    let reservation = memory.reserve(needed_bytes, DECOMPRESSION_TIMEOUT);
-    reservation
-        .ok_or_else(|| refusal!(REQUEST_TIMED_OUT, "too many batches are being decompressed"))
+    match compression {
+        None | Some(Compression::None) => Ok(Reservation::default()),
+        Some(_) => call.reserve_decompression(),
+    }
 }
 
 async fn finish_append(call: &Call, append: Answer<Append>) -> Answer<PartitionProduceResponse> {

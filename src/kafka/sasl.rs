@@ -5,6 +5,7 @@ use crate::kafka::access::{Operation, Resource};
 use crate::kafka::call::{Call, Login, Reply, Session};
 use crate::kafka::codes::{self, Answer, Refusal, outcome};
 use crate::kafka::scram::{self, ClientFirst, Credential, Hash, ITERATIONS};
+use crate::kafka::shares::{Principal, shorten};
 use crate::kafka::users::Users;
 use crate::kafka::wire::alter_user_scram_credentials_request::ScramCredentialUpsertion;
 use crate::kafka::wire::alter_user_scram_credentials_response::AlterUserScramCredentialsResult;
@@ -87,7 +88,14 @@ pub(crate) fn take_token(session: &Session, token: &[u8]) -> Answer<Bytes> {
     };
     let users = &session.service.users;
     let failed = |user: Option<&str>| {
-        tracing::warn!(client = %session.client_address, ?user, "a login has failed");
+        let client = session.client_address;
+        if session
+            .service
+            .warnings
+            .admit(&Principal::stranger(client.ip()))
+        {
+            tracing::warn!(%client, user = ?user.map(shorten), "a login has failed");
+        }
         refusal!(
             SASL_AUTHENTICATION_FAILED,
             "Authentication failed: Invalid username or password"

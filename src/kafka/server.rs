@@ -4,9 +4,10 @@ use crate::broker::Broker;
 use crate::kafka::call::{CLOSE_TIMEOUT, Service, Session};
 use crate::kafka::connection;
 use crate::kafka::options::KafkaOptions;
+use crate::kafka::shares::{Principal, Shares, shorten};
 use crate::{Error, ErrorKind, Result};
-use parking_lot::{Condvar, Mutex};
-use std::collections::HashMap;
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle, Thread};
@@ -21,11 +22,14 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Connections that cannot be served are reported at most once in this time.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
+/// How long a new connection waits for the end of the one that was closed for it.
+const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
+
 /// Serves a broker to Kafka's clients, until it is dropped.
 ///
 /// It has one thread that accepts connections, and one for each connection. It keeps the broker
 /// open. Dropping it closes the port, answers the requests that have begun, and closes the
-/// connections. It waits for at most five seconds for these requests, and not at all for fetches
+/// connections. It gives up on requests that take more than five seconds, and at once on fetches
 /// and members that wait for other clients.
 ///
 /// ```
@@ -48,13 +52,101 @@ pub struct KafkaServer {
 /// The open connections of a server.
 struct Connections {
     service: Arc<Service>,
-    open: Mutex<HashMap<u64, OpenConnection>>,
+    open: Mutex<OpenConnections>,
     has_ended: Condvar,
+}
+
+/// Strangers and users each share the whole limit among themselves. Where they compete, a stranger
+/// is closed.
+struct OpenConnections {
+    /// By their numbers, so the oldest comes first.
+    all: BTreeMap<u64, OpenConnection>,
+    strangers: Shares,
+    users: Shares,
 }
 
 struct OpenConnection {
     tcp: Arc<TcpStream>,
     thread: Thread,
+    principal: Principal,
+    is_evicted: bool,
+}
+
+impl OpenConnections {
+    fn new(connections_max: usize) -> Self {
+        // The broker keeps up to half of the process's files open, and needs more for its readers.
+        let sockets_max = usize::try_from(crate::disk::open_files_limit() / 4);
+        let count_max = connections_max.min(sockets_max.unwrap_or(usize::MAX));
+        Self {
+            all: BTreeMap::new(),
+            strangers: Shares::new(count_max),
+            users: Shares::new(count_max),
+        }
+    }
+
+    fn shares_of(&mut self, principal: &Principal) -> &mut Shares {
+        match principal {
+            Principal::Stranger(_) => &mut self.strangers,
+            _ => &mut self.users,
+        }
+    }
+
+    fn has_room(&mut self, principal: &Principal) -> bool {
+        self.all.len() < self.users.max() && self.shares_of(principal).room(principal) > 0
+    }
+
+    /// Closes the connection that has gone longest without a login, and returns its number. It
+    /// prefers one of the same `principal`.
+    ///
+    /// To refuse the new connection instead would lock out users who have the address of a stranger.
+    fn evict(&mut self, principal: &Principal) -> Option<u64> {
+        let strangers = self.all.iter_mut().filter(|(_, connection)| {
+            matches!(connection.principal, Principal::Stranger(_)) && !connection.is_evicted
+        });
+        let (number, oldest) = strangers.min_by_key(|(_, it)| it.principal != *principal)?;
+        oldest.is_evicted = true;
+        let _ = oldest.tcp.shutdown(Shutdown::Both);
+        Some(*number)
+    }
+
+    fn insert(&mut self, number: u64, connection: OpenConnection) {
+        let principal = &connection.principal;
+        self.shares_of(principal).take(principal, 1);
+        self.all.insert(number, connection);
+    }
+
+    fn remove(&mut self, number: u64) -> OpenConnection {
+        let connection = self
+            .all
+            .remove(&number)
+            .expect("only its thread removes it");
+        let principal = &connection.principal;
+        self.shares_of(principal).give_back(principal, 1);
+        connection
+    }
+
+    /// Counts the connection of a stranger for the user who has logged in.
+    fn admit(&mut self, number: u64, principal: Principal) -> Result<()> {
+        let Principal::User(name) = &principal else {
+            return Ok(());
+        };
+        if self.users.room(&principal) == 0 {
+            bail!(
+                TooManyFiles,
+                "the user {name:?} has its share of {} connections",
+                self.users.max()
+            );
+        }
+        let connection = self.remove(number);
+        self.insert(
+            number,
+            OpenConnection {
+                principal,
+                ..connection
+            },
+        );
+        Ok(())
+    }
 }
 
 impl KafkaServer {
@@ -78,7 +170,7 @@ impl KafkaServer {
 
     /// The number of connections that are open now.
     pub fn connection_count(&self) -> usize {
-        self.connections.open.lock().len()
+        self.connections.open.lock().all.len()
     }
 }
 
@@ -116,8 +208,8 @@ impl KafkaOptions {
         let address = listener.local_addr()?;
         service.advertise(address)?;
         let connections = Arc::new(Connections {
+            open: Mutex::new(OpenConnections::new(service.options.connections_max)),
             service,
-            open: Mutex::default(),
             has_ended: Condvar::new(),
         });
         let acceptor = thread::Builder::new().name("annals-kafka".into()).spawn({
@@ -175,44 +267,71 @@ impl Connections {
 
     fn start(self: &Arc<Self>, number: u64, tcp: TcpStream, client: SocketAddr) -> Result<()> {
         let session = Session::new(&self.service, client, tcp.local_addr()?);
+        let principal = session.principal();
         // Held until the connection is listed, so that its thread cannot remove it earlier.
-        let mut open = self.open.lock();
+        let mut open = self.make_room(&principal)?;
         self.service.ensure_open()?;
-        let count_max = self.service.options.connections_max;
-        if open.len() >= count_max {
-            bail!(
-                TooManyFiles,
-                "{count_max} connections are open, which is `connections_max`"
-            );
-        }
         let tcp = Arc::new(tcp);
         let serve = {
             let (connections, tcp) = (self.clone(), tcp.clone());
-            move || {
-                let _listed = Listed(connections, number);
-                match connection::serve(tcp, session) {
-                    Err(error) if error.kind() != ErrorKind::Closed => {
-                        tracing::warn!(%client, %error, "a Kafka client was disconnected");
-                    }
-                    ended => tracing::debug!(%client, ?ended, "a Kafka connection has ended"),
-                }
-            }
+            move || Listed(connections, number).serve(tcp, &session)
         };
         let builder = thread::Builder::new().name("annals-client".into());
         let thread = builder.stack_size(STACK_BYTES).spawn(serve)?;
-        let thread = thread.thread().clone();
-        open.insert(number, OpenConnection { tcp, thread });
+        let connection = OpenConnection {
+            tcp,
+            thread: thread.thread().clone(),
+            principal,
+            is_evicted: false,
+        };
+        open.insert(number, connection);
         Ok(())
+    }
+
+    /// Returns the connections, when they have room for one more of this principal.
+    fn make_room(&self, principal: &Principal) -> Result<MutexGuard<'_, OpenConnections>> {
+        let mut open = self.open.lock();
+        while !open.has_room(principal) {
+            let Some(evicted) = open.evict(principal) else {
+                bail!(
+                    TooManyFiles,
+                    "{} connections are open. The limit is `connections_max`, or a quarter of the \
+                     files that the process may open",
+                    open.all.len()
+                );
+            };
+            let is_open = |open: &mut OpenConnections| open.all.contains_key(&evicted);
+            self.has_ended
+                .wait_while_for(&mut open, is_open, EVICTION_TIMEOUT);
+        }
+        Ok(open)
     }
 }
 
 /// Removes a connection from the list when its thread ends, also by a panic of an authorizer.
 struct Listed(Arc<Connections>, u64);
 
+impl Listed {
+    fn serve(self, tcp: Arc<TcpStream>, session: &Arc<Session>) {
+        let (Self(connections, number), client) = (&self, session.client_address);
+        let admit = || connections.open.lock().admit(*number, session.principal());
+        match connection::serve(tcp, session.clone(), &admit) {
+            Err(error)
+                if error.kind() != ErrorKind::Closed
+                    && session.service.warnings.admit(&session.principal()) =>
+            {
+                let error = error.to_string();
+                tracing::warn!(%client, error = %shorten(&error), "a Kafka client was disconnected");
+            }
+            ended => tracing::debug!(%client, ?ended, "a Kafka connection has ended"),
+        }
+    }
+}
+
 impl Drop for Listed {
     fn drop(&mut self) {
         let Self(connections, number) = self;
-        connections.open.lock().remove(number);
+        connections.open.lock().remove(*number);
         connections.has_ended.notify_all();
     }
 }
@@ -236,13 +355,13 @@ impl Drop for KafkaServer {
         let mut open = connections.open.lock();
         let has_ended = &connections.has_ended;
         for how in [Shutdown::Read, Shutdown::Both] {
-            for connection in open.values() {
+            for connection in open.all.values() {
                 let _ = connection.tcp.shutdown(how);
                 connection.thread.unpark();
             }
-            has_ended.wait_while_for(&mut open, |open| !open.is_empty(), CLOSE_TIMEOUT);
+            has_ended.wait_while_for(&mut open, |open| !open.all.is_empty(), CLOSE_TIMEOUT);
         }
-        has_ended.wait_while(&mut open, |open| !open.is_empty());
+        has_ended.wait_while(&mut open, |open| !open.all.is_empty());
         drop(open);
         if let Some(acceptor) = self.acceptor.take()
             && TcpStream::connect_timeout(&address, Duration::from_secs(5)).is_ok()

@@ -359,3 +359,43 @@ fn an_insecure_listener_beyond_loopback_has_to_be_asked_for() {
     assert_eq!(kind(with_alice().tls(tls())), ErrorKind::Io);
     assert!(!format!("{:?}", with_alice()).contains("secret"));
 }
+
+#[test]
+fn idle_strangers_keep_no_user_from_connecting() {
+    let fixture = Fixture::with(with_alice().connections_max(8));
+    let mut strangers = Vec::from_iter((0..30).map(|_| fixture.client()));
+    assert_eq!(logged_in(&fixture, "alice").topic_names(), ["orders"]);
+    assert!(strangers[0].is_closed());
+    assert!(fixture.server.connection_count() <= 5);
+}
+
+#[test]
+fn a_user_gets_only_a_share_of_the_connections() {
+    let fixture = Fixture::with(with_alice().user("bob", "secret").connections_max(8));
+    let connect = |user| {
+        let mut client = logged_in(&fixture, user);
+        client.send(12, &metadata("orders"));
+        client.read_frame().map(|_| client)
+    };
+    let mut of_alice = Vec::from_iter(std::iter::from_fn(|| connect("alice")).take(7));
+    assert_eq!(of_alice.len(), 4);
+    assert!(connect("bob").is_some());
+    of_alice.clear();
+    crate::wait_for("a free connection", || connect("alice"));
+}
+
+#[test]
+fn a_user_who_announces_large_requests_blocks_no_batch_of_another() {
+    let options = with_alice().user("bob", "secret");
+    let fixture = Fixture::with(options.request_bytes_max(200_000).memory_bytes_max(800_000));
+    let announce = |_| {
+        let mut client = logged_in(&fixture, "alice");
+        client.topic_names();
+        let start = [&200_000_u32.to_be_bytes()[..], &[0, 0]].concat();
+        client.stream.write_all(&start).unwrap();
+        client
+    };
+    let _hoarders = Vec::from_iter((0..8).map(announce));
+    let response = logged_in(&fixture, "bob").produce("orders", 0, large_batch(100_000));
+    assert_eq!(response, (0, 0));
+}
