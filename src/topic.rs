@@ -19,6 +19,8 @@ mod renewal;
 pub(crate) use renewal::Replacement;
 
 pub(crate) use dead_letter::dead_letter;
+#[cfg(any(feature = "http", feature = "kafka"))]
+pub(crate) use name::USERS_TOPIC;
 pub(crate) use name::check_name;
 
 use crate::disk::Directory;

@@ -145,6 +145,7 @@ impl Workers {
 fn status_of(kind: ErrorKind) -> StatusCode {
     match kind {
         ErrorKind::NotFound => StatusCode::NOT_FOUND,
+        ErrorKind::PermissionDenied => StatusCode::FORBIDDEN,
         ErrorKind::InvalidInput | ErrorKind::OutOfRange | ErrorKind::TooLarge => {
             StatusCode::BAD_REQUEST
         }

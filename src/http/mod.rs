@@ -15,7 +15,8 @@
 //! # Who can read
 //!
 //! There is no login: everybody who can reach the console can read all records. Mount it behind
-//! your own access control, or serve it on a loopback address.
+//! your own access control, or serve it on a loopback address. Only the keys of the Kafka server's
+//! users are never shown. For Prometheus and for probes, use [`Console::metrics_only`].
 //!
 //! A web site can make a visitor's browser talk to a loopback address, by pointing its own name
 //! there (DNS rebinding). So all routes, including `/metrics`, answer only requests for
@@ -153,6 +154,7 @@ pub struct Console {
     broker: Arc<BrokerSlot>,
     hosts: Vec<Host>,
     client_timeout: Duration,
+    is_metrics_only: bool,
 }
 
 impl Console {
@@ -173,6 +175,7 @@ impl Console {
             broker: broker.clone(),
             hosts: Vec::new(),
             client_timeout: server::CLIENT_TIMEOUT,
+            is_metrics_only: false,
         };
         (console, Startup(broker))
     }
@@ -181,6 +184,19 @@ impl Console {
     #[must_use]
     pub fn allow_host(mut self, host: Host) -> Self {
         self.hosts.push(host);
+        self
+    }
+
+    /// Leaves out all routes but `/metrics`, `/alive` and `/ready`, so that no record is shown.
+    ///
+    /// The metrics have the names of topics and groups.
+    ///
+    #[doc = example!(broker)]
+    /// let app = http::Console::new(broker).metrics_only().router();
+    #[doc = example!(end)]
+    #[must_use]
+    pub fn metrics_only(mut self) -> Self {
+        self.is_metrics_only = true;
         self
     }
 
@@ -218,19 +234,22 @@ impl Console {
             }
         };
         let hosts = Arc::<[Host]>::from(self.hosts);
-        Router::new()
-            .route("/", get(file))
-            .route("/topics", route(overview::topics))
-            .route("/groups", route(overview::groups))
-            .route("/health", route(overview::health))
-            .route("/cluster", route(cluster))
+        let mut router = Router::new()
             .route("/alive", probe(BrokerSlot::ensure_alive))
             .route("/ready", probe(BrokerSlot::ensure_ready))
-            .route("/records", route(records::list))
-            .route("/scan", route(records::scan))
-            .route("/content", route(records::content))
-            .route("/metrics", get(scrape))
-            .route_layer(middleware::from_fn_with_state(hosts, protect))
+            .route("/metrics", get(scrape));
+        if !self.is_metrics_only {
+            router = router
+                .route("/", get(file))
+                .route("/topics", route(overview::topics))
+                .route("/groups", route(overview::groups))
+                .route("/health", route(overview::health))
+                .route("/cluster", route(cluster))
+                .route("/records", route(records::list))
+                .route("/scan", route(records::scan))
+                .route("/content", route(records::content));
+        }
+        router.route_layer(middleware::from_fn_with_state(hosts, protect))
     }
 
     /// Serves the console over HTTP/1 until the future is dropped.

@@ -5,7 +5,7 @@ use super::scan::{Cursor, Direction, Filter, READ_BYTES_MAX, RESPONSE_BYTES_MAX,
 use crate::broker::Broker;
 use crate::receipt::Durability;
 use crate::record::{RecordRef, Records, Timestamp};
-use crate::topic::Topic;
+use crate::topic::{Topic, USERS_TOPIC};
 use crate::{ErrorKind, Result};
 use memchr::memmem::Finder;
 use serde::Serialize;
@@ -98,12 +98,24 @@ struct Selection {
     count_max: usize,
 }
 
+/// The topic with this name, if the console may show its records.
+fn readable_topic(broker: &Broker, name: &str) -> Result<Topic> {
+    // Some file systems ignore the case of letters.
+    if name.eq_ignore_ascii_case(USERS_TOPIC) {
+        bail!(
+            PermissionDenied,
+            "the topic {name} has the keys of users, and is not shown"
+        );
+    }
+    broker.topic(name)
+}
+
 impl Selection {
     fn new(broker: &Broker, parameters: &Parameters) -> Result<Self> {
         let name: String = parameters.required("topic")?;
         let partition: Option<u32> = parameters.optional("partition")?;
         let count = parameters.optional("count")?.unwrap_or(COUNT_DEFAULT);
-        let topic = broker.topic(&name)?;
+        let topic = readable_topic(broker, &name)?;
         if let Some(partition) = partition.filter(|it| *it >= topic.partition_count()) {
             bail!(NotFound, "topic {name} has no partition {partition}");
         }
@@ -244,7 +256,7 @@ pub(super) fn scan(broker: &Broker, parameters: &Parameters) -> Result<Reply> {
 
 /// Answers `/content`.
 pub(super) fn content(broker: &Broker, parameters: &Parameters) -> Result<Reply> {
-    let topic = broker.topic(&parameters.required::<String>("topic")?)?;
+    let topic = readable_topic(broker, &parameters.required::<String>("topic")?)?;
     let log = topic.open_partition(parameters.required("partition")?)?;
     let offset: u64 = parameters.required("offset")?;
     let is_visible = topic.options().read_level != Durability::Durable

@@ -7,11 +7,11 @@ use crate::error::unless;
 use crate::partition::Partition;
 use crate::settings::{Compaction, TopicOptions};
 use crate::table::Table;
+use crate::topic::USERS_TOPIC;
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 use std::time::Duration;
 
-pub(crate) const USERS_TOPIC: &str = "__kafka_users";
 pub(crate) const GROUP_SETTINGS_TOPIC: &str = "__kafka_group_settings";
 
 pub(crate) fn is_server_topic(name: &str) -> bool {

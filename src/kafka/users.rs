@@ -7,9 +7,10 @@
 use crate::Result;
 use crate::broker::Broker;
 use crate::kafka::scram::{Credential, Hash, secret_bytes};
-use crate::kafka::stored::{StoredTable, USERS_TOPIC};
+use crate::kafka::stored::StoredTable;
 use crate::receipt::Receipt;
 use crate::record::Record;
+use crate::topic::USERS_TOPIC;
 use std::collections::BTreeMap;
 
 pub(crate) type Credentials = BTreeMap<(String, Hash), Credential>;

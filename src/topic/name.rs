@@ -10,6 +10,11 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
+/// The topic in which the Kafka server keeps the keys of its users. No client and no console gets
+/// its records.
+#[cfg(any(feature = "http", feature = "kafka"))]
+pub(crate) const USERS_TOPIC: &str = "__kafka_users";
+
 /// Kafka's rule for the names of topics and groups.
 pub(crate) fn check_name(name: &str) -> Result<()> {
     let is_good = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);

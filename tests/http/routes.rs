@@ -543,3 +543,32 @@ fn a_broker_of_a_cluster_also_shows_the_partitions_of_the_others() -> annals::Re
     );
     Ok(())
 }
+
+#[test]
+fn the_keys_of_users_are_never_shown_and_a_port_for_metrics_shows_no_record() {
+    let broker = annals::Broker::options().open_in_memory().unwrap();
+    for name in ["orders", "__kafka_users"] {
+        let topic = broker
+            .create_topic(name, annals::TopicOptions::new())
+            .unwrap();
+        let log = topic.partition(0).unwrap();
+        log.append([annals::Record::new("secret")]).wait().unwrap();
+    }
+    let console = crate::serve(&broker);
+    let metrics = crate::mount(annals::http::Console::new(broker).metrics_only().router());
+    for route in ["records", "scan", "content"] {
+        let status = |address, topic| {
+            crate::request(
+                address,
+                &format!("/{route}?topic={topic}&partition=0&offset=0"),
+            )
+            .0
+        };
+        assert_eq!(status(console, "orders"), 200);
+        assert_eq!(status(console, "__kafka_users"), 403);
+        assert_eq!(status(metrics, "orders"), 404);
+    }
+    for path in ["/metrics", "/alive", "/ready"] {
+        assert_eq!(crate::request(metrics, path).0, 200);
+    }
+}
