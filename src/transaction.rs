@@ -351,7 +351,8 @@ impl<'a> Transaction<'a> {
     /// If a transaction of this producer is aborted, also by a drop or a failed commit, the next
     /// poll goes back to the first record that is not committed. So a loop can log an error, and go
     /// on. It must not keep records of earlier polls then. Until it polls any of the producer's
-    /// consumers, the program can also repeat the transaction with the records that it has. An
+    /// consumers, the program can also repeat the transaction with the records that it has. So
+    /// positions that are sent before that poll say that all aborted records have results again. An
     /// abort takes back an earlier [`seek`](Consumer::seek) to one of the records that are not
     /// committed, but no other seek.
     ///
@@ -508,7 +509,9 @@ impl<'a> Transaction<'a> {
 
     /// Like [`commit`](Self::commit), for async code: the work runs in a thread of its own.
     ///
-    /// Dropping the receipt does not stop the commit.
+    /// Dropping the receipt does not stop the commit. If the commit fails, the consumers go back by
+    /// themselves, and also take back a seek that came before their next poll. A program that drops
+    /// the records of a later poll because of the failure has to see it before the next `begin`.
     ///
     #[doc = example!(topic)]
     /// let mut producer = broker.transactional_producer("checkout").build()?;
@@ -538,7 +541,7 @@ impl<'a> Transaction<'a> {
         self.inputs.report_by_receipt();
         // If the commit is known to fail, the consumers hear of that before their next poll.
         let inputs = match failure {
-            None => self.inputs.detach(),
+            None => std::mem::take(&mut self.inputs),
             Some(_) => Inputs::default(),
         };
         Receipt::spawn("annals-commit", move || {

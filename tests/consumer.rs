@@ -6,6 +6,8 @@ mod connect;
 
 #[path = "consumer/end.rs"]
 mod end;
+#[path = "consumer/loops.rs"]
+mod loops;
 #[cfg(unix)] // It sends signals.
 #[path = "consumer/service.rs"]
 mod service;

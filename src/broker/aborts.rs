@@ -33,15 +33,20 @@ pub(crate) enum Report {
     /// A call has returned an error, or the program has ended the transaction itself.
     #[default]
     AtOnce,
-    /// The program can look at the receipt after further polls, or never.
-    ByReceipt,
+    /// The program began the commit at this time, and went on. It can look at the receipt after
+    /// further polls, or never.
+    ByReceipt(Instant),
 }
 
 impl Aborts {
     pub(crate) fn note_abort(&mut self, report: Report) {
         let now = Instant::now();
         self.count += 1;
-        self.times.get_or_insert(now..now).end = now;
+        let start = match report {
+            Report::AtOnce => now,
+            Report::ByReceipt(began_at) => began_at,
+        };
+        self.times.get_or_insert(start..now).end = now;
         self.last_report = report;
     }
 

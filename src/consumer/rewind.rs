@@ -128,7 +128,8 @@ struct LinkState {
     abort: Option<Abort>,
     /// Grows with each abort.
     abort_count: u64,
-    /// The poll count that the last abort has covered. The program has discarded these records.
+    /// The poll count that the last abort or transaction has covered. The program does not use
+    /// these records after its next poll.
     discarded_polls: u64,
     /// The same for an abort that only a receipt reports. The program can hear of it at any later
     /// time, and then discards the records of later polls, too.
@@ -157,13 +158,20 @@ impl Link {
     /// Returns the state, with all aborts of the producer noted.
     fn lock(&self) -> MutexGuard<'_, LinkState> {
         let mut state = self.0.lock();
-        let poll_count = state.poll_count;
+        let (poll_count, discarded_polls) = (state.poll_count, state.discarded_polls);
         let abort = state.producer.as_mut().and_then(|(aborts, noted)| {
             let aborts = aborts.lock();
             let known = std::mem::replace(noted, aborts.count);
+            // Until the program has heard of the abort, it keeps the records that it has.
+            let is_reported = aborts.last_report == Report::AtOnce;
+            let can_repeat = is_reported && aborts.count_at_last_look <= known;
             (known != aborts.count).then(|| Abort {
-                poll_count,
-                look_count: (aborts.count_at_last_look <= known).then_some(aborts.look_count),
+                poll_count: if is_reported {
+                    poll_count
+                } else {
+                    discarded_polls
+                },
+                look_count: can_repeat.then_some(aborts.look_count),
                 offsets: BTreeMap::new(),
                 report: aborts.last_report,
             })
@@ -355,7 +363,8 @@ impl Consumer {
         }
         earlier.last_poll = Some((state.poll_count, *unsettled.start() - 1..position));
         earlier.delivered.clear();
-        earlier.seek_after_abort = state.abort.as_ref().map(|_| state.abort_count);
+        let knows_abort = state.abort.is_some() && state.unreported.is_none();
+        earlier.seek_after_abort = knows_abort.then_some(state.abort_count);
         assigned.progress = earlier;
     }
 
@@ -419,16 +428,7 @@ impl Inputs {
 
     /// Notes that only a receipt will tell the program of a failure.
     pub(crate) fn report_by_receipt(&mut self) {
-        self.report = Report::ByReceipt;
-    }
-
-    /// Moves the inputs to a commit that runs beside further polls.
-    ///
-    /// Its failure is not counted in [`Aborts`]. A consumer could hear of it twice, and go back a
-    /// second time in the middle of the next transaction.
-    pub(crate) fn detach(&mut self) -> Self {
-        self.aborts = None;
-        std::mem::take(self)
+        self.report = Report::ByReceipt(Instant::now());
     }
 
     /// Returns the commit of `offsets` for the transaction, and the records before them. `None`
@@ -468,6 +468,7 @@ impl Inputs {
 
         state.is_in_transaction = true;
         state.unreported = None;
+        state.discarded_polls = state.poll_count;
         let index = index.unwrap_or_else(|| {
             self.consumers.push(Input {
                 link: consumer.link.clone(),
@@ -501,8 +502,8 @@ impl Inputs {
             input.poll_count != input.link.lock().poll_count
                 || offsets.any(|(offset, marks)| marks.lock().sent != Some(*offset))
         };
-        // The inputs of a detached commit were checked before it began.
-        if self.aborts.is_some() && self.consumers.iter().any(has_moved) {
+        // The inputs of a commit that runs beside further polls were checked before it began.
+        if self.report == Report::AtOnce && self.consumers.iter().any(has_moved) {
             bail!(
                 Conflict,
                 "the transaction is aborted, because its consumer has moved since it got the \
@@ -550,7 +551,7 @@ impl LinkState {
         }
         self.abort_count += 1;
         self.discarded_polls = self.discarded_polls.max(abort.poll_count);
-        self.unreported = (abort.report == Report::ByReceipt).then_some(abort.poll_count);
+        self.unreported = (abort.report != Report::AtOnce).then_some(abort.poll_count);
         self.abort.get_or_insert(abort);
     }
 
@@ -574,7 +575,8 @@ impl LinkState {
         let has_gone_on = was_polled || aborts.count_at_last_look > 0;
         drop(aborts);
         if let Some(abort) = &mut self.abort {
-            abort.look_count = look_count.filter(|_| could_repeat);
+            // No consumer of the old or the new producer may have looked for records.
+            abort.look_count = look_count.filter(|count| could_repeat && *count == 0);
         } else if has_uncovered && last_abort_at.is_some() && self.first_poll_at <= last_abort_at {
             self.note_abort(Abort {
                 poll_count: self.poll_count,
@@ -685,7 +687,7 @@ impl Input {
         let look_count = match report {
             Report::AtOnce => state.look_count(),
             // The program may have gone on while the commit was running.
-            Report::ByReceipt => self.look_count,
+            Report::ByReceipt(_) => self.look_count,
         };
         state.note_abort(Abort {
             poll_count,

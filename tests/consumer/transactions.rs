@@ -259,7 +259,9 @@ fn a_transaction_cannot_commit_a_poll_after_its_positions() -> Result<()> {
         };
         assert_eq!(committed.unwrap_err().kind(), ErrorKind::Conflict);
     }
-    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+    // The consumer cannot know that the program has seen the receipt, and has dropped its records.
+    let errors = copier.finish(&mut producer, &mut consumer);
+    assert_eq!(errors, [ErrorKind::Conflict]);
     assert_eq!(copier.copied(), Vec::from_iter(0..6));
     Ok(())
 }
