@@ -208,6 +208,9 @@ pub enum Cause {
         /// The version that annals sends.
         version: i16,
     },
+    /// `InvalidInput`: the broker would have to found a cluster, and was told to require peers.
+    #[error("the directory belongs to no cluster, and the broker has no peers to join")]
+    NoPeers,
     /// A broker of a cluster cannot listen. The system's error decides the kind.
     #[error("listening at {address}")]
     CannotListen {
@@ -222,7 +225,7 @@ impl From<Cause> for Error {
         use Cause::*;
         let kind = match cause {
             Safeguard { .. } => ErrorKind::InUse,
-            InternalTopic { .. } | OpenedWithoutCluster { .. } => ErrorKind::InvalidInput,
+            InternalTopic { .. } | OpenedWithoutCluster { .. } | NoPeers => ErrorKind::InvalidInput,
             DamagedFile { .. } | DamagedSettings { .. } | UnfinishedBackup { .. } => {
                 ErrorKind::Corrupt
             }

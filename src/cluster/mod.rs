@@ -137,6 +137,7 @@ pub struct Cluster {
     name: Option<String>,
     rack: Option<String>,
     peers: BTreeSet<String>,
+    requires_peers: bool,
     round_trip_max: Duration,
     reserved_bytes: Option<u64>,
     open_timeout: Duration,
@@ -179,6 +180,7 @@ impl Cluster {
             name: None,
             rack: None,
             peers: BTreeSet::new(),
+            requires_peers: false,
             round_trip_max: DEFAULT_ROUND_TRIP,
             reserved_bytes: None,
             open_timeout: Duration::from_secs(60),
@@ -235,6 +237,23 @@ impl Cluster {
     #[must_use]
     pub fn peers<A: Into<String>>(mut self, addresses: impl IntoIterator<Item = A>) -> Self {
         self.peers.extend(addresses.into_iter().map(Into::into));
+        self
+    }
+
+    /// Refuses to found a cluster with this broker alone.
+    ///
+    /// A broker that has no [`peers`](Self::peers) and has lost its disk would otherwise found a
+    /// second cluster, and acknowledge records that the real one never gets. A directory that
+    /// belongs to a cluster needs no peers.
+    ///
+    #[doc = example!(network)]
+    /// let cluster = Cluster::new(1, "one", network.transport("one")).require_peers();
+    /// let opened = Broker::options().cluster(cluster).open_in_memory();
+    /// assert_eq!(opened.unwrap_err().cause(), Some(&Cause::NoPeers));
+    #[doc = example!(end)]
+    #[must_use]
+    pub fn require_peers(mut self) -> Self {
+        self.requires_peers = true;
         self
     }
 
@@ -677,7 +696,14 @@ impl Peers for Cluster {
                 Err(error) => return drop(sender.send(Err(error))),
             };
             node.context.spawn(node.clone().report_waiting());
-            let entered = Types::timeout(cluster.open_timeout, node.enter()).await;
+            let enter = async {
+                let is_alone = cluster.peers.iter().all(|it| *it == cluster.member.address);
+                if cluster.requires_peers && is_alone && !node.shards.catalog().is_member() {
+                    return Err(crate::Cause::NoPeers.into());
+                }
+                node.enter().await
+            };
+            let entered = Types::timeout(cluster.open_timeout, enter).await;
             let late = || {
                 let reason = node.ensure_ready().err();
                 let reason =

@@ -219,6 +219,8 @@ fn a_broker_can_listen_at_another_address_than_it_is_reached_at() {
         .unwrap()
         .local_addr()
         .unwrap();
+    let found = format!("cluster found 1@203.0.113.7:7400 --listen {local}");
+    Run::from(on(&dir.join("1"), &found).output().unwrap()).ok();
     let command = tool(&format!(
         "serve --cluster 1@203.0.113.7:7400 --listen {local} --rack east"
     ));

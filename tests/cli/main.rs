@@ -6,6 +6,8 @@ mod bootstrap;
 #[cfg(feature = "cluster")]
 mod cluster;
 mod commands;
+#[cfg(target_os = "linux")] // It sends signals, and reads /proc.
+mod daemon;
 mod errors;
 mod input;
 mod kills;

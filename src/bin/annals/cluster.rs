@@ -8,10 +8,11 @@ use super::failure::{
     Outcome, UNHEALTHY, WRONG_CLUSTER, advice_for_cause, missing, warn,
 };
 use super::output::{Listing, Output, cell};
+use super::serve::{Listeners, Server};
 use super::values::{parse_bytes, parse_duration, show_bytes};
 use annals::cluster::{Cluster, ClusterDescription, Remote, ReplicaDescription, Tls};
 use annals::http::Startup;
-use annals::{Broker, BrokerOptions, Error, ErrorKind};
+use annals::{Broker, BrokerOptions, Cause, Error, ErrorKind};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use std::io::Write;
@@ -52,8 +53,8 @@ Any broker will do.")]
     #[command(after_help = "Example, on the new machine:
   annals --dir data cluster add 10.0.0.1:7400 4@10.0.0.4:7400
 
-This replicates the data that the new broker needs, and runs it until its process is killed,
-which loses nothing. Start it again with `annals serve --cluster`.")]
+This replicates the data that the new broker needs, and runs it as `annals serve` does. Start it
+again with `annals serve --cluster NUMBER@ADDRESS --peers ADDRESSES`.")]
     Add {
         /// The address of any broker.
         address: String,
@@ -61,7 +62,23 @@ which loses nothing. Start it again with `annals serve --cluster`.")]
         #[arg(value_name = "NUMBER@ADDRESS")]
         broker: Place,
         #[command(flatten)]
-        settings: Settings,
+        settings: Box<Settings>,
+        #[command(flatten)]
+        listeners: Box<Listeners>,
+    },
+    /// Begin a new cluster with one broker, which others can join later.
+    #[command(after_help = "Example:
+  annals --dir data cluster found 1@10.0.0.1:7400
+  annals --dir data serve --cluster 1@10.0.0.1:7400
+
+Run it once, and never from the script that starts the broker: after the loss of its disk, it would
+begin a second cluster. Brokers that start together with --peers do not need it.")]
+    Found {
+        /// The number of the broker, and where the others reach it.
+        #[arg(value_name = "NUMBER@ADDRESS")]
+        broker: Place,
+        #[command(flatten)]
+        settings: Box<Settings>,
     },
     /// Turn the directory of a stopped broker, or a backup, into that of a broker that works alone.
     #[command(after_help = "Examples:
@@ -148,7 +165,8 @@ pub struct Member {
     /// Run a broker of a cluster. It has this number, and the others reach it at this address.
     #[arg(long = "cluster", value_name = "NUMBER@ADDRESS")]
     broker: Option<Place>,
-    /// The addresses of the other brokers. The list may include this broker's address.
+    /// The addresses of the other brokers. The list may include this broker's address. A broker
+    /// with an empty directory needs them.
     #[arg(
         long,
         value_name = "ADDRESSES",
@@ -187,23 +205,20 @@ pub struct Settings {
 }
 
 impl Member {
-    pub fn is_given(&self) -> bool {
-        self.broker.is_some()
+    pub fn membership(&self) -> Option<Membership<'_>> {
+        Some(Membership {
+            place: self.broker.as_ref()?,
+            peers: &self.peers,
+            settings: &self.settings,
+        })
     }
+}
 
-    /// Opens the broker, if one is to run. `startup` hears what it is waiting for.
-    pub fn open(
-        &self,
-        data: &DataDirectory,
-        startup: &Startup,
-        out: &mut Output,
-    ) -> Outcome<Option<Broker>> {
-        let open = |place| {
-            self.settings
-                .open(place, &self.peers, data, Some(startup), out)
-        };
-        self.broker.as_ref().map(open).transpose()
-    }
+/// How a server takes part in its cluster.
+pub struct Membership<'a> {
+    place: &'a Place,
+    peers: &'a [String],
+    settings: &'a Settings,
 }
 
 impl Settings {
@@ -229,24 +244,31 @@ impl Settings {
         }
         Ok(cluster)
     }
+}
 
-    /// Opens a broker of a cluster, however long that takes.
-    fn open(
+impl Membership<'_> {
+    /// Where the broker listens for other brokers, if they need no certificate.
+    pub fn unprotected_address(&self) -> Option<&str> {
+        let address = self.settings.listen.as_ref().unwrap_or(&self.place.1);
+        self.settings.certificates.tls.is_none().then_some(address)
+    }
+
+    /// Opens the broker, however long that takes. `startup` hears what it is waiting for.
+    pub fn open(
         &self,
-        place: &Place,
-        peers: &[String],
         data: &DataDirectory,
-        startup: Option<&Startup>,
+        startup: &Startup,
         out: &mut Output,
-    ) -> Outcome<Broker> {
+    ) -> Outcome<(Broker, Cluster)> {
         let (path, mut has_tried) = (data.path()?, false);
-        let broker = loop {
-            let cluster = self.cluster(place)?.peers(peers);
+        let opened = loop {
+            let cluster = self.settings.cluster(self.place)?;
+            let cluster = cluster.peers(self.peers).require_peers();
             let options = BrokerOptions::new().cluster(cluster.clone());
             let opened = thread::scope(|scope| {
                 let opening = scope.spawn(|| options.open(path));
                 while !opening.is_finished() {
-                    if let (Some(startup), Err(reason)) = (startup, cluster.ensure_ready()) {
+                    if let Err(reason) = cluster.ensure_ready() {
                         startup.report(reason.to_string());
                     }
                     thread::sleep(REPORT_INTERVAL);
@@ -254,7 +276,7 @@ impl Settings {
                 opening.join()
             });
             let error = match opened.unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
-                Ok(broker) => break broker,
+                Ok(broker) => break (broker, cluster),
                 Err(error) => error,
             };
             match error.kind() {
@@ -266,18 +288,22 @@ impl Settings {
                 }
                 // The previous attempt may still be syncing the records that it has replicated.
                 ErrorKind::Locked if has_tried => {}
-                _ if advice_for_cause(&error).is_some() => return Err(error.into()),
-                ErrorKind::InvalidInput => return Err(Failure::new(CLUSTER_SETTINGS, error)),
-                ErrorKind::Conflict | ErrorKind::Diverged => {
-                    return Err(Failure::new(WRONG_CLUSTER, error));
-                }
-                _ => return Err(error.into()),
+                _ => return Err(not_opened(error)),
             }
         };
-        let Place(number, address) = place;
+        let Place(number, address) = self.place;
         writeln!(out, "broker {number} runs at {address}")?;
         out.flush()?;
-        Ok(broker)
+        Ok(opened)
+    }
+}
+
+fn not_opened(error: Error) -> Failure {
+    match error.kind() {
+        _ if advice_for_cause(&error).is_some() => error.into(),
+        ErrorKind::InvalidInput => Failure::new(CLUSTER_SETTINGS, error),
+        ErrorKind::Conflict | ErrorKind::Diverged => Failure::new(WRONG_CLUSTER, error),
+        _ => error.into(),
     }
 }
 
@@ -345,13 +371,36 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
             address,
             broker,
             settings,
+            listeners,
         } => {
             // Otherwise a wrong address would bootstrap a new cluster.
             settings.certificates.connect(address)?.describe()?;
-            let _broker = settings.open(broker, std::slice::from_ref(address), data, None, out)?;
-            loop {
-                thread::park();
+            let membership = Some(Membership {
+                place: broker,
+                peers: std::slice::from_ref(address),
+                settings,
+            });
+            let server = Server {
+                listeners,
+                data,
+                must_exist: false,
+                membership,
+            };
+            server.run(out)?;
+        }
+        Command::Found { broker, settings } => {
+            let cluster = settings.cluster(broker)?;
+            if let Err(error) = data.options().open(data.path()?).and_then(|it| it.close()) {
+                return Err(match error.cause() {
+                    Some(Cause::OpenedWithoutCluster { path }) => {
+                        let message = format!("{} belongs to a cluster already", path.display());
+                        Failure::new(WRONG_CLUSTER, message)
+                    }
+                    _ => error.into(),
+                });
             }
+            let founder = data.options().cluster(cluster).open(data.path()?);
+            founder.map_err(not_opened)?.close()?;
         }
         Command::Detach { with, listing } => {
             let report =

@@ -2,9 +2,10 @@
 //!
 //! `docs/tool.md` has the same table, and a test compares every row.
 
+use super::stderr::Message;
 use annals::{Cause, ErrorKind};
 use std::fmt;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::process::ExitCode;
 
 pub type Outcome<T = ()> = Result<T, Failure>;
@@ -201,6 +202,21 @@ pub const SERVER_SETTINGS: Advice = Advice(
     2,
     "see the settings in docs/kafka.md, and the options with `annals serve --help`",
 );
+pub const RESOURCES: Advice = Advice(1, "check the limits on threads, files and memory");
+pub const EMPTY_DIRECTORY: Advice = Advice(
+    1,
+    "check the path, and that its disk is mounted; to begin anew, leave out --must-exist",
+);
+#[cfg(feature = "cluster")]
+pub const NO_PEERS: Advice = Advice(
+    2,
+    "name the other brokers with --peers; to begin a new cluster with one broker, first run `annals cluster found`",
+);
+#[cfg(feature = "cluster")]
+pub const STOPPED: Advice = Advice(
+    1,
+    "remove the cause and start the broker again; see \"Runbook\" in docs/cluster.md",
+);
 pub const ADDRESS: Advice = Advice(
     1,
     "stop the program that uses this address, or name another one",
@@ -284,17 +300,7 @@ impl Failures {
 
 /// Prints a message to standard error.
 pub fn warn(message: impl fmt::Display) {
-    // If standard error is closed, the exit code has to be enough.
-    let _ = writeln!(stderr(), "annals: {message}");
-}
-
-/// Standard error, at the start of an empty line. A progress bar is drawn again below the message.
-pub fn stderr() -> io::Stderr {
-    let mut stderr = io::stderr();
-    if stderr.is_terminal() {
-        let _ = stderr.write_all(b"\r\x1b[K");
-    }
-    stderr
+    let _ = writeln!(Message::default(), "annals: {message}");
 }
 
 /// For `map_err`: `advice` is given if the error says that something does not exist.
@@ -339,6 +345,8 @@ pub fn advice_for_cause(error: &annals::Error) -> Option<Advice> {
         Cause::NeedsClusterFeature { .. } => BACKUP_OF_CLUSTER,
         Cause::OpenTransaction { .. } => OPEN_TRANSACTION,
         Cause::OffsetInTransaction { .. } => HELD_OFFSET,
+        #[cfg(feature = "cluster")]
+        Cause::NoPeers => NO_PEERS,
         Cause::OldBroker { .. } => OLD_BROKER,
         Cause::CannotListen { .. } => ADDRESS,
         _ => return None,

@@ -19,6 +19,7 @@ mod output;
 mod process;
 mod produce;
 mod serve;
+mod stderr;
 mod system;
 mod topic;
 mod transaction;
@@ -109,7 +110,7 @@ enum Command {
   annals --dir /mnt/snapshot/data recover")]
     Recover,
     /// Serve Kafka's clients, show records in a browser, or run a broker of a cluster.
-    Serve(serve::Options),
+    Serve(Box<serve::Options>),
     /// Measure how fast this machine appends and reads.
     Bench(bench::Options),
     /// Describe a cluster, add and remove brokers, and move replicas.
@@ -136,10 +137,12 @@ fn main() -> ExitCode {
     };
     let result = run(&arguments, &mut out);
     // Flushed after a failure as well: the output before the failure is still valid.
-    match result.and(out.flush().map_err(Failure::from)) {
+    let code = match result.and(out.flush().map_err(Failure::from)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(mut failure) => failure.report(),
-    }
+    };
+    stderr::flush();
+    code
 }
 
 /// Prints what happens in the background to standard error, for example a failed compaction.
@@ -151,7 +154,7 @@ fn print_events(arguments: &Arguments) {
         _ => LevelFilter::WARN,
     };
     let lines = tracing_subscriber::fmt::layer()
-        .with_writer(failure::stderr)
+        .with_writer(stderr::Message::default)
         .with_target(false)
         // Otherwise the subscriber panics if standard error is closed.
         .log_internal_errors(false);
@@ -309,13 +312,18 @@ impl DataDirectory {
             return Ok(());
         }
         let path = self.path()?;
-        if !path.join("~lock").exists() && broker.topics()?.is_empty() {
+        if !self.was_opened()? && broker.topics()?.is_empty() {
             return Err(Failure::new(
                 NO_DATA,
                 format_args!("{} is not a data directory", path.display()),
             ));
         }
         Ok(())
+    }
+
+    /// Whether a broker has had the directory open for writing.
+    fn was_opened(&self) -> Outcome<bool> {
+        Ok(self.path()?.join("~lock").exists())
     }
 
     /// Changes something in an existing directory.

@@ -58,8 +58,16 @@ struct User {
     transactional_ids: Vec<String>,
 }
 
-/// The address to listen at, if the file has one, and the options of the server.
-pub fn read(path: &Path) -> Result<(Option<String>, KafkaOptions), String> {
+/// What a file says.
+#[derive(Default)]
+pub struct Config {
+    /// Where to serve Kafka's clients.
+    pub listen: Option<String>,
+    pub has_users: bool,
+    pub options: KafkaOptions,
+}
+
+pub fn read(path: &Path) -> Result<Config, String> {
     let text = read_text(path)?;
     let file: File = toml::from_str(&text).map_err(|error| {
         // The full message would quote the line, which may have a password.
@@ -67,10 +75,14 @@ pub fn read(path: &Path) -> Result<(Option<String>, KafkaOptions), String> {
         let line = before.unwrap_or_default().matches('\n').count() + 1;
         format!("{}, line {line}: {}", path.display(), error.message())
     })?;
-    let listen = file.listen.clone();
+    let (listen, has_users) = (file.listen.clone(), !file.users.is_empty());
     let options = file.into_options(path.parent().unwrap_or(Path::new("")));
     let options = options.map_err(|error| format!("{}: {error}", path.display()))?;
-    Ok((listen, options))
+    Ok(Config {
+        listen,
+        has_users,
+        options,
+    })
 }
 
 fn read_text(path: &Path) -> Result<String, String> {

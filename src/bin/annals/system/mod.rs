@@ -1,4 +1,4 @@
-//! What the tool needs of pipes, locks and owners, and the standard library does not have.
+//! What the tool needs of pipes, locks, owners and signals, and the standard library does not have.
 
 #[cfg(unix)]
 mod unix;

@@ -3,12 +3,16 @@
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::FileType;
 use rustix::io::{Errno, ioctl_fionread};
+use rustix::process::{Resource, getrlimit, setrlimit};
+use sd_notify::NotifyState;
 use std::fs::{File, Metadata, TryLockError};
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::task::Poll;
 use std::time::{Duration, Instant};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// How often the tool checks whether a pipe is empty.
 const PIPE_INTERVAL: Duration = Duration::from_millis(5);
@@ -97,4 +101,38 @@ pub fn try_lock_topic(directory: &Path) -> io::Result<Option<File>> {
 /// Gives `path` to the owner of `original`. Only root can do this, and for others nothing changes.
 pub fn copy_owner(original: &Metadata, path: &Path) {
     let _ = std::os::unix::fs::chown(path, Some(original.uid()), Some(original.gid()));
+}
+
+/// Lets the process open as many files as its hard limit allows. The usual soft limit of 1,024 only
+/// serves programs that use `select`.
+pub fn raise_open_files_limit() {
+    let mut limit = getrlimit(Resource::Nofile);
+    let (soft, hard) = (
+        limit.current.unwrap_or(u64::MAX),
+        limit.maximum.unwrap_or(u64::MAX),
+    );
+    // macOS reports no hard limit, and may accept no more than the second number.
+    for count in [hard.min(1 << 20), hard.min(10_240)] {
+        limit.current = Some(count);
+        if count <= soft || setrlimit(Resource::Nofile, limit).is_ok() {
+            return;
+        }
+    }
+}
+
+/// Handles SIGTERM and SIGINT from now on. The future is ready at the first of them.
+pub fn stop_signal() -> io::Result<impl Future<Output = ()>> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    Ok(std::future::poll_fn(move |context| {
+        match (terminate.poll_recv(context), interrupt.poll_recv(context)) {
+            (Poll::Pending, Poll::Pending) => Poll::Pending,
+            _ => Poll::Ready(()),
+        }
+    }))
+}
+
+/// Tells systemd that the server is ready, if systemd has asked for that.
+pub fn report_ready() -> io::Result<()> {
+    sd_notify::notify(&[NotifyState::Ready])
 }

@@ -153,3 +153,25 @@ pub fn try_lock_topic(directory: &Path) -> io::Result<Option<File>> {
 
 /// A new directory inherits its rights from its parent, so nothing has to be done.
 pub fn copy_owner(_original: &Metadata, _path: &Path) {}
+
+/// Windows has no limit that a process could raise.
+pub fn raise_open_files_limit() {}
+
+/// Handles Ctrl-C and Ctrl-Break from now on. The future is ready at the first of them.
+pub fn stop_signal() -> io::Result<impl Future<Output = ()>> {
+    use std::task::Poll;
+    use tokio::signal::windows::{ctrl_break, ctrl_c};
+
+    let (mut interrupt, mut terminate) = (ctrl_c()?, ctrl_break()?);
+    Ok(std::future::poll_fn(move |context| {
+        match (terminate.poll_recv(context), interrupt.poll_recv(context)) {
+            (Poll::Pending, Poll::Pending) => Poll::Pending,
+            _ => Poll::Ready(()),
+        }
+    }))
+}
+
+/// The tool is no service of Windows, so there is nobody to tell.
+pub fn report_ready() -> io::Result<()> {
+    Ok(())
+}
