@@ -468,7 +468,7 @@ struct Inner {
     groups: Arc<Groups>,
     sweep: Arc<Sweep>,
     transactions: Arc<LocalTransactions>,
-    aborts: AbortsById,
+    aborts: Arc<AbortsById>,
     topology: Topology,
     /// 1 when the broker is closed. Changed under the lock of `topics`.
     closed: Watermark,
@@ -495,7 +495,7 @@ impl Inner {
             backend: OnceLock::new(),
             viewed_cluster: OnceLock::new(),
             topics: Mutex::default(),
-            aborts: AbortsById::default(),
+            aborts: Arc::default(),
             topology: Topology::default(),
             released: Condvar::new(),
             topics_left: AtomicUsize::new(0),
@@ -1151,7 +1151,7 @@ impl Broker {
         self.backend().transactions()
     }
 
-    pub(crate) fn aborts(&self) -> &AbortsById {
+    pub(crate) fn aborts(&self) -> &Arc<AbortsById> {
         &self.inner.aborts
     }
 

@@ -286,7 +286,31 @@ impl Pending<()> for Spawned {
     }
 }
 
+/// A receipt that calls a function when it first returns an error.
+struct Watched<F> {
+    receipt: Receipt<()>,
+    on_error: Mutex<Option<F>>,
+}
+
+impl<F: FnOnce() + Send> Pending<()> for Watched<F> {
+    fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<()>> {
+        self.receipt.finish(waker).inspect_err(|_| {
+            let on_error = self.on_error.lock().take();
+            on_error.into_iter().for_each(|call| call());
+        })
+    }
+}
+
 impl Receipt<()> {
+    /// Calls `on_error` just before the program first gets an error from this receipt.
+    pub(crate) fn watch_error(self, on_error: impl FnOnce() + Send + 'static) -> Self {
+        let watched = Watched {
+            receipt: self,
+            on_error: Mutex::new(Some(on_error)),
+        };
+        Self::pending(Arc::new(watched), 0)
+    }
+
     /// Runs blocking work in a new thread with this name.
     pub(crate) fn spawn(name: &str, work: impl FnOnce() -> Result<()> + Send + 'static) -> Self {
         let spawned = Arc::new(Spawned::default());

@@ -3,7 +3,7 @@
 //! A transaction keeps its records in memory until it is committed or its buffer is full. So a small
 //! one takes the same few syncs for any number of partitions, and aborting it costs nothing.
 
-use crate::broker::{Aborts, Broker, Holder};
+use crate::broker::{Aborts, Broker, Holder, Report};
 use crate::consumer::{Consumer, ConsumerOptions, Ending, Inputs, RecordStream};
 use crate::coordinator::{Commit, CommittedOffset, ProducerEpoch};
 use crate::error::Reason;
@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A batch is full at this size. Records without a key change their partition after as many bytes.
 const BATCH_BYTES: usize = 64 << 10;
@@ -60,8 +60,9 @@ impl ConsumerOptions {
     /// A stream needs this for [`Transaction::send_acks`]. It then commits nothing by itself, and
     /// delivers no new record while another one awaits its retry.
     ///
-    /// A [`Consumer`] finds its producer by [`Transaction::send_positions`]. With this option, it
-    /// also goes back at once if a transaction is aborted before that was first called.
+    /// A [`Consumer`] finds its producer by [`Transaction::send_positions`]. If a transaction is
+    /// aborted before that was first called, the consumer goes back only after that call has failed.
+    /// With this option it goes back at once, which a job that ends at an empty poll relies on.
     ///
     #[doc = example!(orders)]
     /// let mut producer = broker.transactional_producer("billing").build()?;
@@ -509,9 +510,9 @@ impl<'a> Transaction<'a> {
 
     /// Like [`commit`](Self::commit), for async code: the work runs in a thread of its own.
     ///
-    /// Dropping the receipt does not stop the commit. If the commit fails, the consumers go back by
-    /// themselves, and also take back a seek that came before their next poll. A program that drops
-    /// the records of a later poll because of the failure has to see it before the next `begin`.
+    /// Dropping the receipt does not stop the commit. If the commit fails, the consumers go back as
+    /// after an abort. The records of polls in the meantime come again too, so the next transaction
+    /// with their positions fails with `Conflict`.
     ///
     #[doc = example!(topic)]
     /// let mut producer = broker.transactional_producer("checkout").build()?;
@@ -537,14 +538,19 @@ impl<'a> Transaction<'a> {
         let partitions = std::mem::take(&mut self.partitions);
         let commits = std::mem::take(&mut self.commits);
         let failure = self.failure.take();
+        let is_reported = failure.is_some();
         let failure = failure.or_else(|| self.inputs.ensure_complete().err());
-        self.inputs.report_by_receipt();
+        let (aborts, report) = (producer.aborts.clone(), Report::ByReceipt(Instant::now()));
+        // If a call has returned the failure already, the program has heard of it.
+        if !is_reported {
+            self.inputs.report = report;
+        }
         // If the commit is known to fail, the consumers hear of that before their next poll.
         let inputs = match failure {
             None => std::mem::take(&mut self.inputs),
             Some(_) => Inputs::default(),
         };
-        Receipt::spawn("annals-commit", move || {
+        let receipt = Receipt::spawn("annals-commit", move || {
             let mut transaction = Transaction::new(&mut producer, inputs, 0);
             transaction.partitions = partitions;
             transaction.commits = commits;
@@ -553,7 +559,10 @@ impl<'a> Transaction<'a> {
             // This fails only if the program has dropped its producer.
             let _ = give_back.send(producer);
             result
-        })
+        });
+        let TransactionOptions { broker, id, .. } = &self.producer.options;
+        let (all, id) = (broker.aborts().clone(), id.clone());
+        receipt.watch_error(move || all.note_receipt(&id, &aborts, report))
     }
 
     /// Discards all records and offsets, as dropping does.

@@ -19,8 +19,8 @@ pub(crate) struct Aborts {
     /// The times of the first and the last abort. They only order aborts and polls, which a manual
     /// clock could not do.
     pub(crate) times: Option<Range<Instant>>,
-    /// How the program hears of the last abort.
-    pub(crate) last_report: Report,
+    /// What `count` was at the last abort of which the program has heard at once.
+    pub(crate) count_at_last_report: u64,
     /// Counts each time that one of the producer's consumers has looked for records.
     pub(crate) look_count: u64,
     /// What `count` was at the last of these times.
@@ -33,8 +33,8 @@ pub(crate) enum Report {
     /// A call has returned an error, or the program has ended the transaction itself.
     #[default]
     AtOnce,
-    /// The program began the commit at this time, and went on. It can look at the receipt after
-    /// further polls, or never.
+    /// The program began the commit at this time, and went on. The failure counts when it happens,
+    /// and again when the receipt shows it, because the program may drop its records then.
     ByReceipt(Instant),
 }
 
@@ -42,12 +42,12 @@ impl Aborts {
     pub(crate) fn note_abort(&mut self, report: Report) {
         let now = Instant::now();
         self.count += 1;
-        let start = match report {
-            Report::AtOnce => now,
-            Report::ByReceipt(began_at) => began_at,
-        };
+        let mut start = now;
+        match report {
+            Report::AtOnce => self.count_at_last_report = self.count,
+            Report::ByReceipt(began_at) => start = began_at,
+        }
         self.times.get_or_insert(start..now).end = now;
-        self.last_report = report;
     }
 
     pub(crate) fn note_look(&mut self) {
@@ -70,10 +70,21 @@ impl AbortsById {
             all.retain(|_, aborts| Arc::strong_count(aborts) > 1);
         }
         let aborts = Arc::new(Mutex::new(Aborts {
+            // The aborts of the predecessors count as one.
+            count: times.is_some().into(),
             times,
             ..Aborts::default()
         }));
         all.insert(id.clone(), aborts.clone());
         aborts
+    }
+
+    /// Notes that a receipt has shown a failure of the producer with these `aborts`. If that has a
+    /// successor by now, the records that the program drops are those of the successor.
+    pub(crate) fn note_receipt(&self, id: &str, aborts: &Arc<Mutex<Aborts>>, report: Report) {
+        aborts.lock().note_abort(report);
+        if let Some(latest) = self.0.lock().get(id).filter(|it| !Arc::ptr_eq(it, aborts)) {
+            latest.lock().note_abort(report);
+        }
     }
 }

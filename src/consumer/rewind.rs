@@ -116,8 +116,6 @@ struct LinkState {
     producer: Option<(Arc<Mutex<Aborts>>, u64)>,
     /// Counts the polls that have returned records, or the deliveries of a stream.
     poll_count: u64,
-    /// The producer's look count at the last of these polls.
-    look_of_last_poll: u64,
     /// When a poll has first returned records since the consumer last went back.
     first_poll_at: Option<Instant>,
     /// When a poll has last looked for records, whatever it has found.
@@ -128,12 +126,9 @@ struct LinkState {
     abort: Option<Abort>,
     /// Grows with each abort.
     abort_count: u64,
-    /// The poll count that the last abort or transaction has covered. The program does not use
-    /// these records after its next poll.
-    discarded_polls: u64,
-    /// The same for an abort that only a receipt reports. The program can hear of it at any later
-    /// time, and then discards the records of later polls, too.
-    unreported: Option<u64>,
+    /// The program has got records that no transaction covers, and has heard of no abort since. So
+    /// it may still put their results into a transaction.
+    may_hold_records: bool,
     /// Each transaction gets this error until the consumer has gone back.
     refusal: Option<Error>,
 }
@@ -144,7 +139,6 @@ struct Abort {
     /// The producer's look count. `None`: a consumer has looked for records since.
     look_count: Option<u64>,
     offsets: BTreeMap<TopicPartition, u64>,
-    report: Report,
 }
 
 impl Link {
@@ -157,29 +151,24 @@ impl Link {
 
     /// Returns the state, with all aborts of the producer noted.
     fn lock(&self) -> MutexGuard<'_, LinkState> {
-        let mut state = self.0.lock();
-        let (poll_count, discarded_polls) = (state.poll_count, state.discarded_polls);
+        let mut guard = self.0.lock();
+        let state = &mut *guard;
         let abort = state.producer.as_mut().and_then(|(aborts, noted)| {
             let aborts = aborts.lock();
             let known = std::mem::replace(noted, aborts.count);
-            // Until the program has heard of the abort, it keeps the records that it has.
-            let is_reported = aborts.last_report == Report::AtOnce;
+            let is_reported = aborts.count_at_last_report > known;
+            state.may_hold_records &= !is_reported;
             let can_repeat = is_reported && aborts.count_at_last_look <= known;
             (known != aborts.count).then(|| Abort {
-                poll_count: if is_reported {
-                    poll_count
-                } else {
-                    discarded_polls
-                },
+                poll_count: state.poll_count,
                 look_count: can_repeat.then_some(aborts.look_count),
                 offsets: BTreeMap::new(),
-                report: aborts.last_report,
             })
         });
         if let Some(abort) = abort {
             state.note_abort(abort);
         }
-        state
+        guard
     }
 
     /// The number of the last poll that has returned records.
@@ -201,7 +190,7 @@ impl Link {
     fn count_poll(&self) -> u64 {
         let mut state = self.lock();
         state.poll_count += 1;
-        state.look_of_last_poll = state.look_count();
+        state.may_hold_records = true;
         state.first_poll_at.get_or_insert_with(Instant::now);
         state.poll_count
     }
@@ -284,7 +273,7 @@ impl Consumer {
             state.first_poll_at = None;
             // The program may still have records from a poll beside a failing `commit_async`. They
             // come again now, so the next transaction could have their results twice.
-            state.refusal = (state.discarded_polls < state.poll_count).then(after_abort);
+            state.refusal = state.may_hold_records.then(after_abort);
         }
         let mut result = Ok(());
         let group = self
@@ -363,7 +352,7 @@ impl Consumer {
         }
         earlier.last_poll = Some((state.poll_count, *unsettled.start() - 1..position));
         earlier.delivered.clear();
-        let knows_abort = state.abort.is_some() && state.unreported.is_none();
+        let knows_abort = state.abort.is_some() && !state.may_hold_records;
         earlier.seek_after_abort = knows_abort.then_some(state.abort_count);
         assigned.progress = earlier;
     }
@@ -400,7 +389,7 @@ pub(crate) struct Inputs {
     /// Those of the producer.
     aborts: Option<Arc<Mutex<Aborts>>>,
     consumers: Vec<Input>,
-    report: Report,
+    pub(crate) report: Report,
     pub(crate) ending: Ending,
 }
 
@@ -424,11 +413,6 @@ impl Inputs {
             report: Report::AtOnce,
             ending: Ending::Aborted,
         }
-    }
-
-    /// Notes that only a receipt will tell the program of a failure.
-    pub(crate) fn report_by_receipt(&mut self) {
-        self.report = Report::ByReceipt(Instant::now());
     }
 
     /// Returns the commit of `offsets` for the transaction, and the records before them. `None`
@@ -467,8 +451,6 @@ impl Inputs {
         let (commit, records) = consumer.build_commit(CommitKind::Explicit, offsets)?;
 
         state.is_in_transaction = true;
-        state.unreported = None;
-        state.discarded_polls = state.poll_count;
         let index = index.unwrap_or_else(|| {
             self.consumers.push(Input {
                 link: consumer.link.clone(),
@@ -491,6 +473,7 @@ impl Inputs {
             marks.lock().sent = Some(offset);
             input.offsets.insert(partition, (offset, marks.clone()));
         }
+        state.may_hold_records = has_uncovered(consumer);
         Ok((commit, records))
     }
 
@@ -545,13 +528,8 @@ impl LinkState {
         producer.map_or(0, |(aborts, _)| aborts.lock().look_count)
     }
 
-    fn note_abort(&mut self, mut abort: Abort) {
-        if self.may_have_dropped_records() {
-            abort.look_count = None;
-        }
+    fn note_abort(&mut self, abort: Abort) {
         self.abort_count += 1;
-        self.discarded_polls = self.discarded_polls.max(abort.poll_count);
-        self.unreported = (abort.report != Report::AtOnce).then_some(abort.poll_count);
         self.abort.get_or_insert(abort);
     }
 
@@ -567,7 +545,8 @@ impl LinkState {
         self.producer = Some((shared.clone(), aborts.count));
         let times = aborts.times.clone();
         let (first_abort_at, last_abort_at) = times.map(|it| (it.start, it.end)).unzip();
-        let was_polled = first_abort_at.is_some() && self.last_look_at >= first_abort_at;
+        let was_polled =
+            !could_repeat && first_abort_at.is_some() && self.last_look_at >= first_abort_at;
         if was_polled {
             aborts.note_look();
         }
@@ -582,7 +561,6 @@ impl LinkState {
                 poll_count: self.poll_count,
                 look_count: look_count.filter(|_| !has_gone_on),
                 offsets: BTreeMap::new(),
-                report: Report::AtOnce,
             });
         }
         match was_polled {
@@ -598,16 +576,6 @@ impl LinkState {
         })
     }
 
-    /// Whether the program may have dropped records because of a receipt. It has not if it has got
-    /// only one poll since the failed transaction, and has gone straight on to the next one.
-    fn may_have_dropped_records(&self) -> bool {
-        match self.unreported.map(|covered| self.poll_count - covered) {
-            None | Some(0) => false,
-            Some(1) => self.look_of_last_poll != self.look_count(),
-            Some(_) => true,
-        }
-    }
-
     /// Fails if the new positions could cover records whose results are in no transaction, or
     /// could lack records whose results are in this one.
     fn ensure_nothing_is_skipped(
@@ -616,9 +584,6 @@ impl LinkState {
         offsets: Option<&[(TopicPartition, CommittedOffset)]>,
     ) -> Result<()> {
         self.refusal.clone().map_or(Ok(()), Err)?;
-        if self.may_have_dropped_records() {
-            return Err(after_abort());
-        }
         let Some(abort) = self.abort.as_ref().filter(|_| has_uncovered(consumer)) else {
             return Ok(());
         };
@@ -693,7 +658,6 @@ impl Input {
             poll_count,
             look_count: Some(look_count),
             offsets,
-            report,
         });
         drop(state);
         self.sleeper.wake();

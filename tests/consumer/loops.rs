@@ -19,6 +19,9 @@ type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 /// Without faults, a loop needs far fewer rounds to copy everything.
 const CALM_ROUNDS_MAX: usize = 40;
 
+/// Most commits take less. The loops have to be right either way.
+const COMMIT_TIME: Duration = Duration::from_millis(5);
+
 /// The surroundings of one loop, and its faults. The inputs are the numbers up to `input_count`.
 struct World {
     broker: Broker,
@@ -28,8 +31,8 @@ struct World {
     input_count: u64,
     /// A second member in the group of the first topic.
     rival: Option<(TransactionalProducer, Consumer)>,
-    /// Waits for the outcome of the last `commit_async`.
-    receipt: Option<Box<dyn FnOnce() -> annals::Result<()>>>,
+    /// That of the last `commit_async`.
+    receipt: Option<annals::Receipt<()>>,
     random: fastrand::Rng,
     has_faults: bool,
     steps: Vec<String>,
@@ -130,7 +133,7 @@ impl World {
     /// May look at the last receipt. After an error, the loop drops its records or goes on.
     fn may_check_receipt(&mut self) -> Outcome {
         if self.receipt.is_some() && self.happens(2, "wait for the receipt") {
-            let outcome = self.receipt.take().map_or(Ok(()), |wait| wait());
+            let outcome = self.receipt.take().map_or(Ok(()), annals::Receipt::wait);
             if outcome.is_err() && self.happens(2, "drop the records because of the receipt") {
                 outcome?;
             }
@@ -140,8 +143,6 @@ impl World {
 
     fn begin<'a>(&mut self, producer: &'a mut TransactionalProducer) -> Outcome<Transaction<'a>> {
         self.note("begin");
-        // The library covers only a loop that looks at a receipt before its next transaction.
-        self.receipt = None;
         let transaction = producer.begin()?;
         self.may_fail()?;
         Ok(transaction)
@@ -163,18 +164,15 @@ impl World {
             self.note("commit");
             return Ok(transaction.commit()?);
         }
-        let receipt = transaction.commit_async();
-        self.receipt = Some(Box::new(|| receipt.wait()));
+        self.receipt = Some(transaction.commit_async());
         self.may_end_commit();
         Ok(())
     }
 
-    /// May let the commit end now. The loop hears of that only when it looks at the receipt.
+    /// May give the commit time to end. To wait for the receipt would tell the loop its outcome.
     fn may_end_commit(&mut self) {
-        if self.receipt.is_some() && self.happens(2, "the commit ends") {
-            let outcome = self.receipt.take().map_or(Ok(()), |wait| wait());
-            self.note(format!("the receipt will have {outcome:?}"));
-            self.receipt = Some(Box::new(|| outcome));
+        if self.receipt.is_some() && self.happens(2, "the commit gets time") {
+            std::thread::sleep(COMMIT_TIME);
         }
     }
 

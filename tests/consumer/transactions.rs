@@ -347,19 +347,56 @@ fn a_poll_beside_an_async_commit_that_fails_skips_nothing() -> Result<()> {
 
 #[test]
 fn a_poll_between_a_failed_async_commit_and_its_receipt_skips_nothing() -> Result<()> {
-    let copier = Copier::new(manual(), 1, 6)?;
+    // Only the failure gives the second poll any records.
+    let copier = Copier::new(manual(), 1, 2)?;
     let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
     let doomed = copier.broker.create_topic("doomed", TopicOptions::new())?;
     let mut transaction = copier.begin(&mut producer, &consumer.poll_now()?)?;
     transaction.send(&doomed, Record::new("x"))?;
     transaction.send_positions(&consumer)?;
     copier.broker.delete_topic("doomed")?;
-    transaction.commit_async().wait().unwrap_err();
-    // A program that looks at the receipt only now drops these records.
-    assert_eq!(seen(&consumer.poll_now()?), [(0, 0), (0, 1)]);
+    let receipt = transaction.commit_async();
+    assert_eq!(consumer.poll(LONG)?.len(), 2);
+    // The program drops the records of that poll, and has no reason to begin a transaction.
+    receipt.wait().unwrap_err();
+    assert_eq!(consumer.position(("t", 0))?, 0);
     let errors = copier.finish(&mut producer, &mut consumer);
-    assert_eq!(copier.copied(), Vec::from_iter(0..6));
+    assert_eq!(copier.copied(), [0, 1]);
     assert_eq!(errors, [ErrorKind::Conflict]);
+    Ok(())
+}
+
+#[test]
+fn a_failed_async_commit_of_a_part_of_a_poll_doubles_nothing() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 2)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    let doomed = copier.broker.create_topic("doomed", TopicOptions::new())?;
+    consumer.poll_now()?;
+    let mut transaction = producer.begin()?;
+    transaction.send(&doomed, Record::new("x"))?;
+    transaction.send_offsets(&consumer, [(("t", 0), 1)])?;
+    copier.broker.delete_topic("doomed")?;
+    drop(transaction.commit_async());
+    // The program still has the second record, and now gets it again.
+    assert_eq!(consumer.poll(LONG)?.len(), 2);
+    let refused = producer.begin()?.send_positions(&consumer);
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
+    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+    assert_eq!(copier.copied(), [0, 1]);
+    Ok(())
+}
+
+#[test]
+fn each_transaction_can_be_repeated_with_a_new_producer() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 6)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    for _ in 0..3 {
+        let records = consumer.poll_now()?;
+        drop(copier.begin(&mut producer, &records)?);
+        producer = copier.producer()?;
+        copier.copy(&mut producer, &consumer, &records)?;
+    }
+    assert_eq!(copier.copied(), Vec::from_iter(0..6));
     Ok(())
 }
 
