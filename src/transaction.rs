@@ -357,6 +357,9 @@ impl<'a> Transaction<'a> {
     /// abort takes back an earlier [`seek`](Consumer::seek) to one of the records that are not
     /// committed, but no other seek.
     ///
+    /// An abort concerns all consumers of the producer. So loops that run side by side each need a
+    /// producer of their own.
+    ///
     /// After `OutcomeUnknown`, the consumer waits until the offsets of its group show the outcome.
     ///
     #[doc = example!(consumer)]
@@ -373,7 +376,7 @@ impl<'a> Transaction<'a> {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// After any error, the transaction cannot be committed.
+    /// After any error, the transaction cannot be committed. Drop it, and poll again.
     /// - `Fenced`: the consumer has lost a partition with records that no commit covers.
     /// - `Conflict`: an earlier transaction has failed, and the program may have dropped some of
     ///   the records. They come again with the next poll.

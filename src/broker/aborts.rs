@@ -21,6 +21,8 @@ pub(crate) struct Aborts {
     pub(crate) times: Option<Range<Instant>>,
     /// What `count` was at the last abort of which the program has heard at once.
     pub(crate) count_at_last_report: u64,
+    /// The last abort is a failure in the background that no receipt has shown yet.
+    pub(crate) is_unheard: bool,
     /// Counts each time that one of the producer's consumers has looked for records.
     pub(crate) look_count: u64,
     /// What `count` was at the last of these times.
@@ -42,6 +44,7 @@ impl Aborts {
     pub(crate) fn note_abort(&mut self, report: Report) {
         let now = Instant::now();
         self.count += 1;
+        self.is_unheard = report != Report::AtOnce;
         let mut start = now;
         match report {
             Report::AtOnce => self.count_at_last_report = self.count,
@@ -82,9 +85,14 @@ impl AbortsById {
     /// Notes that a receipt has shown a failure of the producer with these `aborts`. If that has a
     /// successor by now, the records that the program drops are those of the successor.
     pub(crate) fn note_receipt(&self, id: &str, aborts: &Arc<Mutex<Aborts>>, report: Report) {
-        aborts.lock().note_abort(report);
+        let note = |aborts: &Mutex<Aborts>| {
+            let mut aborts = aborts.lock();
+            aborts.note_abort(report);
+            aborts.is_unheard = false;
+        };
+        note(aborts);
         if let Some(latest) = self.0.lock().get(id).filter(|it| !Arc::ptr_eq(it, aborts)) {
-            latest.lock().note_abort(report);
+            note(latest);
         }
     }
 }

@@ -126,7 +126,7 @@ impl Consumer {
     ///   has members.
     /// - `NotFound`: a topic was deleted, or a partition does not belong to this consumer.
     /// - `OutOfRange`: the position is beyond the end of the partition.
-    /// - `Unavailable`: a partition is not open yet, a transaction is just committing its offset,
+    /// - `Unavailable`: a partition is not open yet, a transaction has its offset,
     ///   or a cluster has no majority.
     /// - `OutcomeUnknown`: a cluster has not responded in time, and may still take the commit.
     /// - `NoSpace`, `Poisoned`, `Io`: the commit cannot be stored.
@@ -136,6 +136,10 @@ impl Consumer {
         // In a forked child, nobody would release the locks of the positions.
         if let Err(error) = self.options.broker.check_process() {
             return Receipt::done(Err(error));
+        }
+        // Before the positions are read, because a failure of the transaction would move them.
+        if let Err(error) = self.link.ensure_no_transaction() {
+            return RefusedCommit::receipt(error, self.options.broker.monitor());
         }
         *self.commits.partial.lock() = None;
         let offsets = self.committable().map(|assigned| {
@@ -220,7 +224,10 @@ impl Consumer {
     }
 
     fn commit_explicitly(&self, offsets: Vec<(TopicPartition, CommittedOffset)>) -> Receipt<()> {
-        self.begin_commit(CommitKind::Explicit, offsets.clone())
+        // In a forked child, nobody would release the locks.
+        (self.options.broker.check_process())
+            .and_then(|()| self.link.ensure_no_transaction())
+            .and_then(|()| self.begin_commit(CommitKind::Explicit, offsets.clone()))
             .inspect(|_| {
                 for (partition, committed) in &offsets {
                     if let Ok(index) = self.find(partition) {

@@ -129,6 +129,8 @@ struct LinkState {
     /// The program has got records that no transaction covers, and has heard of no abort since. So
     /// it may still put their results into a transaction.
     may_hold_records: bool,
+    /// Whether the program has heard of the latest abort.
+    is_abort_heard: bool,
     /// Each transaction gets this error until the consumer has gone back.
     refusal: Option<Error>,
 }
@@ -153,22 +155,38 @@ impl Link {
     fn lock(&self) -> MutexGuard<'_, LinkState> {
         let mut guard = self.0.lock();
         let state = &mut *guard;
-        let abort = state.producer.as_mut().and_then(|(aborts, noted)| {
-            let aborts = aborts.lock();
-            let known = std::mem::replace(noted, aborts.count);
-            let is_reported = aborts.count_at_last_report > known;
-            state.may_hold_records &= !is_reported;
-            let can_repeat = is_reported && aborts.count_at_last_look <= known;
-            (known != aborts.count).then(|| Abort {
+        let Some((aborts, noted)) = &mut state.producer else {
+            return guard;
+        };
+        let aborts = aborts.lock();
+        let known = std::mem::replace(noted, aborts.count);
+        let (has_aborted, is_heard) = (known != aborts.count, !aborts.is_unheard);
+        let is_reported = aborts.count_at_last_report > known;
+        let can_repeat = is_reported && aborts.count_at_last_look <= known;
+        let look_count = can_repeat.then_some(aborts.look_count);
+        drop(aborts);
+        if has_aborted {
+            state.note_abort(Abort {
                 poll_count: state.poll_count,
-                look_count: can_repeat.then_some(aborts.look_count),
+                look_count,
                 offsets: BTreeMap::new(),
-            })
-        });
-        if let Some(abort) = abort {
-            state.note_abort(abort);
+            });
+            state.may_hold_records &= !is_reported;
+            state.is_abort_heard = is_heard;
         }
         guard
+    }
+
+    /// Fails while a transaction has positions of the consumer. Another commit would pass its
+    /// records, and an abort could not bring them back.
+    pub(super) fn ensure_no_transaction(&self) -> Result<()> {
+        if self.lock().is_in_transaction {
+            bail!(
+                Unavailable,
+                "a transaction has the positions of the consumer: commit when that has ended"
+            );
+        }
+        Ok(())
     }
 
     /// The number of the last poll that has returned records.
@@ -352,7 +370,7 @@ impl Consumer {
         }
         earlier.last_poll = Some((state.poll_count, *unsettled.start() - 1..position));
         earlier.delivered.clear();
-        let knows_abort = state.abort.is_some() && !state.may_hold_records;
+        let knows_abort = state.abort.is_some() && state.is_abort_heard && !state.may_hold_records;
         earlier.seek_after_abort = knows_abort.then_some(state.abort_count);
         assigned.progress = earlier;
     }
@@ -400,6 +418,8 @@ struct Input {
     /// The counts of consumer and producer when the transaction last got the positions.
     poll_count: u64,
     look_count: u64,
+    /// The consumer's abort count when the transaction first got its positions.
+    abort_count: u64,
     /// The positions cover records of an aborted transaction.
     is_repeated: bool,
     offsets: BTreeMap<TopicPartition, (u64, Arc<Mutex<Marks>>)>,
@@ -457,6 +477,7 @@ impl Inputs {
                 sleeper: consumer.sleeper.clone(),
                 poll_count: 0,
                 look_count: 0,
+                abort_count: state.abort_count,
                 is_repeated: state.abort.is_some() && has_uncovered(consumer),
                 offsets: BTreeMap::new(),
             });
@@ -530,6 +551,7 @@ impl LinkState {
 
     fn note_abort(&mut self, abort: Abort) {
         self.abort_count += 1;
+        self.is_abort_heard = false;
         self.abort.get_or_insert(abort);
     }
 
@@ -607,32 +629,36 @@ fn has_uncovered(consumer: &Consumer) -> bool {
 fn after_abort() -> Error {
     error!(
         Conflict,
-        "an earlier transaction with records of the consumer has failed: abort this one too, and \
-         poll each consumer again to get all records that are not committed"
+        "an earlier transaction of the producer has failed: abort this one too, and poll each of its \
+         consumers again to get all records that are not committed. Loops that run side by side \
+         each need a producer of their own"
     )
 }
 
 impl Drop for Inputs {
     fn drop(&mut self) {
-        for input in self.consumers.drain(..) {
+        for input in &self.consumers {
             input.end(self.ending, self.report);
         }
-        if let Some(aborts) = self
-            .aborts
-            .as_ref()
-            .filter(|_| self.ending != Ending::Committed)
-        {
+        if self.ending == Ending::Committed {
+            return;
+        }
+        if let Some(aborts) = &self.aborts {
             aborts.lock().note_abort(self.report);
+        }
+        // Only now, or a consumer would go back twice.
+        for input in self.consumers.drain(..) {
+            input.sleeper.wake();
         }
     }
 }
 
 impl Input {
-    fn end(self, ending: Ending, report: Report) {
+    fn end(&self, ending: Ending, report: Report) {
         let mut state = self.link.lock();
         state.is_in_transaction = false;
         let mut offsets = BTreeMap::new();
-        for (partition, (offset, marks)) in self.offsets {
+        for (partition, &(offset, ref marks)) in &self.offsets {
             let mut marks = marks.lock();
             marks.sent = None;
             match ending {
@@ -640,13 +666,16 @@ impl Input {
                 Ending::Unknown => marks.in_doubt = Some(offset),
                 Ending::Committed => marks.settled = marks.settled.max(offset),
             }
-            offsets.insert(partition, offset);
+            offsets.insert(partition.clone(), offset);
         }
         let poll_count = self.poll_count;
         if ending == Ending::Committed {
             // If this transaction has repeated an aborted one, nothing is left to go back for.
             let has_all = |abort: &Abort| abort.offsets.keys().all(|it| offsets.contains_key(it));
-            (state.abort).take_if(|abort| abort.poll_count == poll_count && has_all(abort));
+            // But a receipt may have made the program drop further records meanwhile.
+            if state.abort_count == self.abort_count {
+                (state.abort).take_if(|abort| abort.poll_count == poll_count && has_all(abort));
+            }
             return;
         }
         let look_count = match report {
@@ -659,7 +688,5 @@ impl Input {
             look_count: Some(look_count),
             offsets,
         });
-        drop(state);
-        self.sleeper.wake();
     }
 }

@@ -60,6 +60,20 @@ impl Copier {
         transaction.commit()
     }
 
+    /// Polls, and begins a commit of the copies that fails in the background.
+    fn commit_in_vain(
+        &self,
+        producer: &mut TransactionalProducer,
+        consumer: &mut Consumer,
+    ) -> Result<annals::Receipt<()>> {
+        let doomed = self.broker.create_topic("doomed", TopicOptions::new())?;
+        let mut transaction = self.begin(producer, &consumer.poll_now()?)?;
+        transaction.send(&doomed, Record::new("x"))?;
+        transaction.send_positions(consumer)?;
+        self.broker.delete_topic("doomed")?;
+        Ok(transaction.commit_async())
+    }
+
     /// Runs the ordinary loop until nothing is left. Returns the errors that it has met.
     fn finish(
         &self,
@@ -350,12 +364,7 @@ fn a_poll_between_a_failed_async_commit_and_its_receipt_skips_nothing() -> Resul
     // Only the failure gives the second poll any records.
     let copier = Copier::new(manual(), 1, 2)?;
     let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
-    let doomed = copier.broker.create_topic("doomed", TopicOptions::new())?;
-    let mut transaction = copier.begin(&mut producer, &consumer.poll_now()?)?;
-    transaction.send(&doomed, Record::new("x"))?;
-    transaction.send_positions(&consumer)?;
-    copier.broker.delete_topic("doomed")?;
-    let receipt = transaction.commit_async();
+    let receipt = copier.commit_in_vain(&mut producer, &mut consumer)?;
     assert_eq!(consumer.poll(LONG)?.len(), 2);
     // The program drops the records of that poll, and has no reason to begin a transaction.
     receipt.wait().unwrap_err();
@@ -383,6 +392,63 @@ fn a_failed_async_commit_of_a_part_of_a_poll_doubles_nothing() -> Result<()> {
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
     assert_eq!(copier.finish(&mut producer, &mut consumer), []);
     assert_eq!(copier.copied(), [0, 1]);
+    Ok(())
+}
+
+#[test]
+fn a_commit_does_not_undo_the_receipt_of_an_earlier_failure() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 2)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    let failed = copier.commit_in_vain(&mut producer, &mut consumer)?;
+    // This waits for the end of the commit.
+    drop(producer.begin()?);
+    let records = consumer.poll_now()?;
+    let mut transaction = producer.begin()?;
+    transaction.send(&copier.copies, records.first().unwrap())?;
+    transaction.send_offsets(&consumer, [(("t", 0), 1)])?;
+    // The program drops the second record.
+    failed.wait().unwrap_err();
+    transaction.commit()?;
+    copier.finish(&mut producer, &mut consumer);
+    assert_eq!(copier.copied(), [0, 1]);
+    Ok(())
+}
+
+#[test]
+fn a_seek_skips_the_records_of_a_failed_commit_only_after_its_receipt() -> Result<()> {
+    for (is_heard, expected) in [(false, &[0, 1][..]), (true, &[])] {
+        let copier = Copier::new(manual(), 1, 2)?;
+        let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+        let failed = copier.commit_in_vain(&mut producer, &mut consumer)?;
+        while consumer.position(("t", 0))? > 0 {
+            std::thread::yield_now();
+        }
+        if is_heard {
+            failed.wait().unwrap_err();
+        }
+        consumer.seek(("t", 0), 2)?;
+        copier.finish(&mut producer, &mut consumer);
+        assert_eq!(copier.copied(), expected);
+    }
+    Ok(())
+}
+
+#[test]
+fn no_commit_passes_the_positions_in_a_transaction() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 4)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    let mut transaction = copier.begin(&mut producer, &consumer.poll_now()?)?;
+    transaction.send_positions(&consumer)?;
+    let last = consumer.poll_now()?;
+    for receipt in [
+        consumer.commit(),
+        consumer.commit_through(&last.first().unwrap()),
+    ] {
+        assert_eq!(receipt.wait().unwrap_err().kind(), ErrorKind::Unavailable);
+    }
+    drop(transaction);
+    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+    assert_eq!(copier.copied(), Vec::from_iter(0..4));
     Ok(())
 }
 
