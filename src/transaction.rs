@@ -543,10 +543,10 @@ impl<'a> Transaction<'a> {
         let failure = self.failure.take();
         let is_reported = failure.is_some();
         let failure = failure.or_else(|| self.inputs.ensure_complete().err());
-        let (aborts, report) = (producer.aborts.clone(), Report::ByReceipt(Instant::now()));
+        let (aborts, began_at) = (producer.aborts.clone(), Instant::now());
         // If a call has returned the failure already, the program has heard of it.
         if !is_reported {
-            self.inputs.report = report;
+            self.inputs.report = Report::NotYet(began_at);
         }
         // If the commit is known to fail, the consumers hear of that before their next poll.
         let inputs = match failure {
@@ -565,7 +565,7 @@ impl<'a> Transaction<'a> {
         });
         let TransactionOptions { broker, id, .. } = &self.producer.options;
         let (all, id) = (broker.aborts().clone(), id.clone());
-        receipt.watch_error(move || all.note_receipt(&id, &aborts, report))
+        receipt.watch_error(move || all.note_receipt(&id, &aborts, began_at))
     }
 
     /// Discards all records and offsets, as dropping does.

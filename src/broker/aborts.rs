@@ -6,7 +6,7 @@
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 /// With more transactional ids, those are forgotten that no producer or consumer uses.
@@ -27,6 +27,9 @@ pub(crate) struct Aborts {
     pub(crate) look_count: u64,
     /// What `count` was at the last of these times.
     pub(crate) count_at_last_look: u64,
+    /// Those of earlier producers with the same id. A consumer watches them until it first gives its
+    /// positions to this producer.
+    predecessors: Vec<Weak<Mutex<Aborts>>>,
 }
 
 /// How the program hears that a transaction has failed.
@@ -35,20 +38,33 @@ pub(crate) enum Report {
     /// A call has returned an error, or the program has ended the transaction itself.
     #[default]
     AtOnce,
-    /// The program began the commit at this time, and went on. The failure counts when it happens,
-    /// and again when the receipt shows it, because the program may drop its records then.
+    /// The program began the commit at this time, and went on. It has not heard of the failure.
+    NotYet(Instant),
+    /// The receipt of such a commit has shown the failure. It counts a second time, because the
+    /// program may drop its records now.
     ByReceipt(Instant),
 }
 
 impl Aborts {
-    pub(crate) fn note_abort(&mut self, report: Report) {
+    /// Counts an abort of the producer with these `aborts`.
+    pub(crate) fn note(aborts: &Mutex<Self>, report: Report) {
+        let mut own = aborts.lock();
+        own.count_abort(report);
+        let predecessors = Vec::from_iter(own.predecessors.iter().filter_map(Weak::upgrade));
+        drop(own);
+        for predecessor in predecessors {
+            predecessor.lock().count_abort(report);
+        }
+    }
+
+    fn count_abort(&mut self, report: Report) {
         let now = Instant::now();
         self.count += 1;
-        self.is_unheard = report != Report::AtOnce;
+        self.is_unheard = matches!(report, Report::NotYet(_));
         let mut start = now;
         match report {
             Report::AtOnce => self.count_at_last_report = self.count,
-            Report::ByReceipt(began_at) => start = began_at,
+            Report::NotYet(began_at) | Report::ByReceipt(began_at) => start = began_at,
         }
         self.times.get_or_insert(start..now).end = now;
     }
@@ -68,7 +84,14 @@ impl AbortsById {
     /// may replace its producer after each error. Later aborts of the predecessor do not count.
     pub(crate) fn begin(&self, id: &Arc<str>) -> Arc<Mutex<Aborts>> {
         let mut all = self.0.lock();
-        let times = all.get(id).and_then(|it| it.lock().times.clone());
+        let (mut times, mut predecessors) = (None, Vec::new());
+        if let Some(last) = all.get(id) {
+            predecessors.push(Arc::downgrade(last));
+            let last = last.lock();
+            let watched = last.predecessors.iter().filter(|it| it.strong_count() > 0);
+            predecessors.extend(watched.cloned());
+            times = last.times.clone();
+        }
         if all.len() >= IDS_MAX {
             all.retain(|_, aborts| Arc::strong_count(aborts) > 1);
         }
@@ -76,6 +99,7 @@ impl AbortsById {
             // The aborts of the predecessors count as one.
             count: times.is_some().into(),
             times,
+            predecessors,
             ..Aborts::default()
         }));
         all.insert(id.clone(), aborts.clone());
@@ -84,15 +108,11 @@ impl AbortsById {
 
     /// Notes that a receipt has shown a failure of the producer with these `aborts`. If that has a
     /// successor by now, the records that the program drops are those of the successor.
-    pub(crate) fn note_receipt(&self, id: &str, aborts: &Arc<Mutex<Aborts>>, report: Report) {
-        let note = |aborts: &Mutex<Aborts>| {
-            let mut aborts = aborts.lock();
-            aborts.note_abort(report);
-            aborts.is_unheard = false;
-        };
-        note(aborts);
-        if let Some(latest) = self.0.lock().get(id).filter(|it| !Arc::ptr_eq(it, aborts)) {
-            note(latest);
-        }
+    pub(crate) fn note_receipt(&self, id: &str, aborts: &Arc<Mutex<Aborts>>, began_at: Instant) {
+        let latest = self.0.lock().get(id).cloned();
+        Aborts::note(
+            latest.as_ref().unwrap_or(aborts),
+            Report::ByReceipt(began_at),
+        );
     }
 }

@@ -199,7 +199,8 @@ impl Consumer {
     /// ```
     ///
     /// # Errors
-    /// As [`commit`](Self::commit). `TooLarge` if a text has more than 4,096 bytes.
+    /// As [`commit`](Self::commit). `TooLarge` if a text has more than 4,096 bytes. `Conflict` also
+    /// if an offset would pass records whose transaction has failed in the background.
     pub fn commit_offsets<P: Into<TopicPartition>, O: Into<CommittedOffset>>(
         &self,
         offsets: impl IntoIterator<Item = (P, O)>,
@@ -224,9 +225,7 @@ impl Consumer {
     }
 
     fn commit_explicitly(&self, offsets: Vec<(TopicPartition, CommittedOffset)>) -> Receipt<()> {
-        // In a forked child, nobody would release the locks.
-        (self.options.broker.check_process())
-            .and_then(|()| self.link.ensure_no_transaction())
+        self.ensure_no_results_are_passed(&offsets)
             .and_then(|()| self.begin_commit(CommitKind::Explicit, offsets.clone()))
             .inspect(|_| {
                 for (partition, committed) in &offsets {

@@ -43,6 +43,8 @@ pub(super) struct Progress {
     /// The abort count at the last seek, if that came after an abort. The seek then stands, unless
     /// another abort follows before the next poll.
     seek_after_abort: Option<u64>,
+    /// The end of the records that the program may still have from before the consumer went back.
+    held_end: u64,
     /// Taken over from [`Marks::in_doubt`]. The partition is not read while this is set.
     awaited: Option<u64>,
 }
@@ -308,6 +310,10 @@ impl Consumer {
                 if progress.has_chosen_position(state.abort_count) {
                     progress.settle(assigned.position);
                 }
+                progress.held_end = match state.may_hold_records {
+                    true => progress.held_end.max(progress.results_end()),
+                    false => 0,
+                };
                 // The place to go back to is known when the wait is over.
                 let from = progress.uncovered_from().filter(|_| !progress.is_waiting());
                 // A transaction that repeats the aborted one may still be running, and fail too.
@@ -363,16 +369,38 @@ impl Consumer {
         let position = assigned.position;
         let mut marks = earlier.marks.lock();
         marks.sent = marks.sent.map(|sent| sent.min(position));
-        let unsettled = marks.settled + 1..=earlier.results_end();
+        let unsettled = marks.settled + 1..=earlier.results_end().max(earlier.held_end);
         drop(marks);
         if !unsettled.contains(&position) || earlier.is_in_doubt() {
             return;
         }
         earlier.last_poll = Some((state.poll_count, *unsettled.start() - 1..position));
         earlier.delivered.clear();
-        let knows_abort = state.abort.is_some() && state.is_abort_heard && !state.may_hold_records;
-        earlier.seek_after_abort = knows_abort.then_some(state.abort_count);
+        earlier.seek_after_abort = state.knows_abort().then_some(state.abort_count);
         assigned.progress = earlier;
+    }
+
+    /// Fails if a commit of `offsets` could pass records whose transaction is running, or has failed
+    /// without the program's knowledge.
+    pub(super) fn ensure_no_results_are_passed(
+        &self,
+        offsets: &[(TopicPartition, CommittedOffset)],
+    ) -> Result<()> {
+        // In a forked child, nobody would release the locks.
+        self.options.broker.check_process()?;
+        self.link.ensure_no_transaction()?;
+        let state = self.link.lock();
+        let has_failed = state.abort.is_some() || state.refusal.is_some();
+        if state.producer.is_none() || !has_failed || state.knows_abort() {
+            return Ok(());
+        }
+        drop(state);
+        for (partition, committed) in offsets {
+            if committed.offset > self.position(partition)? {
+                return Err(after_abort());
+            }
+        }
+        Ok(())
     }
 
     /// The partitions whose positions a commit stores.
@@ -549,6 +577,11 @@ impl LinkState {
         producer.map_or(0, |(aborts, _)| aborts.lock().look_count)
     }
 
+    /// Whether the consumer is going to go back, and the program acts in that knowledge.
+    fn knows_abort(&self) -> bool {
+        self.abort.is_some() && self.is_abort_heard && !self.may_hold_records
+    }
+
     fn note_abort(&mut self, abort: Abort) {
         self.abort_count += 1;
         self.is_abort_heard = false;
@@ -644,7 +677,7 @@ impl Drop for Inputs {
             return;
         }
         if let Some(aborts) = &self.aborts {
-            aborts.lock().note_abort(self.report);
+            Aborts::note(aborts, self.report);
         }
         // Only now, or a consumer would go back twice.
         for input in self.consumers.drain(..) {
@@ -681,7 +714,7 @@ impl Input {
         let look_count = match report {
             Report::AtOnce => state.look_count(),
             // The program may have gone on while the commit was running.
-            Report::ByReceipt(_) => self.look_count,
+            _ => self.look_count,
         };
         state.note_abort(Abort {
             poll_count,

@@ -453,6 +453,45 @@ fn no_commit_passes_the_positions_in_a_transaction() -> Result<()> {
 }
 
 #[test]
+fn no_commit_and_no_put_back_passes_the_records_of_an_unheard_failure() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 4)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    let _unheard = copier.commit_in_vain(&mut producer, &mut consumer)?;
+    while consumer.position(("t", 0))? > 0 {
+        std::thread::yield_now();
+    }
+    let refused = consumer.commit_offsets([(("t", 0), 3)]).wait();
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
+    copier.finish(&mut producer, &mut consumer);
+    assert_eq!(copier.copied(), Vec::from_iter(0..4));
+
+    // A receipt makes the consumer go back while the program has the records of a later poll.
+    append(&copier.source, 0, 4..8);
+    let failed = copier.commit_in_vain(&mut producer, &mut consumer)?;
+    drop(producer.begin()?);
+    assert_eq!(seen(&consumer.poll_now()?), [(0, 4), (0, 5)]);
+    assert_eq!(seen(&consumer.poll_now()?), [(0, 6), (0, 7)]);
+    failed.wait().unwrap_err();
+    consumer.poll_now()?;
+    consumer.seek(("t", 0), 7)?;
+    copier.finish(&mut producer, &mut consumer);
+    assert_eq!(copier.copied(), Vec::from_iter(0..8));
+    Ok(())
+}
+
+#[test]
+fn a_consumer_hears_the_aborts_of_its_producers_successors() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 2)?;
+    let mut consumer = copier.member().transactional(&copier.producer()?).build()?;
+    for _ in 0..3 {
+        let records = consumer.poll_now()?;
+        assert_eq!(seen(&records), [(0, 0), (0, 1)]);
+        drop(copier.begin(&mut copier.producer()?, &records)?);
+    }
+    Ok(())
+}
+
+#[test]
 fn each_transaction_can_be_repeated_with_a_new_producer() -> Result<()> {
     let copier = Copier::new(manual(), 1, 6)?;
     let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
