@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// A batch is full at this size. Records without a key change their partition after as many bytes.
 const BATCH_BYTES: usize = 64 << 10;
@@ -123,7 +123,8 @@ impl TransactionOptions {
 
     /// Creates the producer, which replaces any other one with its id.
     ///
-    /// If that one has left a transaction open, it is aborted before this returns.
+    /// If that one has left a transaction open, it is aborted before this returns. It can be fenced
+    /// even if this call fails, so repeat the call then.
     ///
     #[doc = example!(broker)]
     /// let mut old = broker.transactional_producer("checkout").build()?;
@@ -543,10 +544,10 @@ impl<'a> Transaction<'a> {
         let failure = self.failure.take();
         let is_reported = failure.is_some();
         let failure = failure.or_else(|| self.inputs.ensure_complete().err());
-        let (aborts, began_at) = (producer.aborts.clone(), Instant::now());
+        let (aborts, began) = (producer.aborts.clone(), producer.aborts.lock().now());
         // If a call has returned the failure already, the program has heard of it.
         if !is_reported {
-            self.inputs.report = Report::NotYet(began_at);
+            self.inputs.report = Report::NotYet(began);
         }
         // If the commit is known to fail, the consumers hear of that before their next poll.
         let inputs = match failure {
@@ -565,7 +566,7 @@ impl<'a> Transaction<'a> {
         });
         let TransactionOptions { broker, id, .. } = &self.producer.options;
         let (all, id) = (broker.aborts().clone(), id.clone());
-        receipt.watch_error(move || all.note_receipt(&id, &aborts, began_at))
+        receipt.watch_error(move || all.note_receipt(&id, &aborts, began))
     }
 
     /// Discards all records and offsets, as dropping does.

@@ -17,7 +17,7 @@
 
 use super::Consumer;
 use super::assigned::{Assigned, Sleeper};
-use crate::broker::{Aborts, Report};
+use crate::broker::{Aborts, Past, Report};
 use crate::coordinator::{Commit, CommitKind, CommittedOffset};
 use crate::group::LogRecords;
 use crate::record::{Records, TopicPartition};
@@ -26,6 +26,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::task::{Wake, Waker};
 use std::time::Instant;
 
@@ -131,8 +132,8 @@ struct LinkState {
     /// The program has got records that no transaction covers, and has heard of no abort since. So
     /// it may still put their results into a transaction.
     may_hold_records: bool,
-    /// Whether the program has heard of the latest abort.
-    is_abort_heard: bool,
+    /// A commit has failed in the background, and the program may act as if it had not.
+    has_unheard_failure: bool,
     /// Each transaction gets this error until the consumer has gone back.
     refusal: Option<Error>,
 }
@@ -162,20 +163,22 @@ impl Link {
         };
         let aborts = aborts.lock();
         let known = std::mem::replace(noted, aborts.count);
-        let (has_aborted, is_heard) = (known != aborts.count, !aborts.is_unheard);
-        let is_reported = aborts.count_at_last_report > known;
-        let can_repeat = is_reported && aborts.count_at_last_look <= known;
-        let look_count = can_repeat.then_some(aborts.look_count);
-        drop(aborts);
-        if has_aborted {
-            state.note_abort(Abort {
-                poll_count: state.poll_count,
-                look_count,
-                offsets: BTreeMap::new(),
-            });
-            state.may_hold_records &= !is_reported;
-            state.is_abort_heard = is_heard;
+        if known == aborts.count {
+            drop(aborts);
+            return guard;
         }
+        let is_reported = aborts.last_at_once > known;
+        let look_count = aborts.look_count_since(known).filter(|_| is_reported);
+        state.may_hold_records &= !is_reported;
+        if aborts.last_not_yet.max(aborts.last_by_receipt) > known {
+            state.has_unheard_failure = aborts.last_not_yet > aborts.last_by_receipt;
+        }
+        drop(aborts);
+        state.note_abort(Abort {
+            poll_count: state.poll_count,
+            look_count,
+            offsets: BTreeMap::new(),
+        });
         guard
     }
 
@@ -200,7 +203,7 @@ impl Link {
     fn count_look(&self) -> MutexGuard<'_, LinkState> {
         let mut state = self.lock();
         if let Some((aborts, _)) = &state.producer {
-            aborts.lock().note_look();
+            aborts.lock().looks.fetch_add(1, SeqCst);
         }
         state.last_look_at = Some(Instant::now());
         state
@@ -291,6 +294,7 @@ impl Consumer {
         let is_aborted = state.abort.take().is_some();
         if is_aborted {
             state.first_poll_at = None;
+            state.has_unheard_failure &= state.may_hold_records;
             // The program may still have records from a poll beside a failing `commit_async`. They
             // come again now, so the next transaction could have their results twice.
             state.refusal = state.may_hold_records.then(after_abort);
@@ -371,7 +375,7 @@ impl Consumer {
         marks.sent = marks.sent.map(|sent| sent.min(position));
         let unsettled = marks.settled + 1..=earlier.results_end().max(earlier.held_end);
         drop(marks);
-        if !unsettled.contains(&position) || earlier.is_in_doubt() {
+        if !unsettled.contains(&position) || earlier.is_in_doubt() && state.knows_abort() {
             return;
         }
         earlier.last_poll = Some((state.poll_count, *unsettled.start() - 1..position));
@@ -443,9 +447,8 @@ pub(crate) struct Inputs {
 struct Input {
     link: Arc<Link>,
     sleeper: Arc<Sleeper>,
-    /// The counts of consumer and producer when the transaction last got the positions.
+    /// The poll count of the consumer when the transaction last got its positions.
     poll_count: u64,
-    look_count: u64,
     /// The consumer's abort count when the transaction first got its positions.
     abort_count: u64,
     /// The positions cover records of an aborted transaction.
@@ -504,7 +507,6 @@ impl Inputs {
                 link: consumer.link.clone(),
                 sleeper: consumer.sleeper.clone(),
                 poll_count: 0,
-                look_count: 0,
                 abort_count: state.abort_count,
                 is_repeated: state.abort.is_some() && has_uncovered(consumer),
                 offsets: BTreeMap::new(),
@@ -513,7 +515,6 @@ impl Inputs {
         });
         let input = &mut self.consumers[index];
         input.poll_count = state.poll_count;
-        input.look_count = state.look_count();
         for entry in &commit.entries {
             let (partition, offset) = (entry.partition.clone(), entry.committed.offset.offset);
             let marks = &consumer.partitions[consumer.find(&partition)?]
@@ -574,54 +575,59 @@ enum Following {
 impl LinkState {
     fn look_count(&self) -> u64 {
         let producer = self.producer.as_ref();
-        producer.map_or(0, |(aborts, _)| aborts.lock().look_count)
+        producer.map_or(0, |(aborts, _)| aborts.lock().looks.load(SeqCst))
     }
 
     /// Whether the consumer is going to go back, and the program acts in that knowledge.
     fn knows_abort(&self) -> bool {
-        self.abort.is_some() && self.is_abort_heard && !self.may_hold_records
+        self.abort.is_some() && !self.has_unheard_failure && !self.may_hold_records
     }
 
     fn note_abort(&mut self, abort: Abort) {
         self.abort_count += 1;
-        self.is_abort_heard = false;
         self.abort.get_or_insert(abort);
     }
 
     /// Watches the aborts of this producer from now on, and catches up with the earlier ones.
     fn follow(&mut self, shared: &Arc<Mutex<Aborts>>, consumer: &Consumer) -> Following {
-        if let Some((known, _)) = &self.producer
-            && Arc::ptr_eq(known, shared)
-        {
+        let looks = self
+            .producer
+            .as_ref()
+            .map(|(it, _)| it.lock().looks.clone());
+        let aborts = shared.lock();
+        if looks.is_some_and(|looks| Arc::ptr_eq(&looks, &aborts.looks)) {
+            // It is the same producer or a successor, whose aborts the consumer has heard.
+            if self
+                .producer
+                .as_ref()
+                .is_some_and(|(it, _)| !Arc::ptr_eq(it, shared))
+            {
+                self.producer = Some((shared.clone(), aborts.count));
+            }
             return Following::AsBefore;
         }
-        let (could_repeat, has_uncovered) = (self.can_repeat(), has_uncovered(consumer));
-        let mut aborts = shared.lock();
         self.producer = Some((shared.clone(), aborts.count));
-        let times = aborts.times.clone();
-        let (first_abort_at, last_abort_at) = times.map(|it| (it.start, it.end)).unzip();
-        let was_polled =
-            !could_repeat && first_abort_at.is_some() && self.last_look_at >= first_abort_at;
-        if was_polled {
-            aborts.note_look();
-        }
-        let look_count = Some(aborts.look_count);
-        let has_gone_on = was_polled || aborts.count_at_last_look > 0;
-        drop(aborts);
         if let Some(abort) = &mut self.abort {
-            // No consumer of the old or the new producer may have looked for records.
-            abort.look_count = look_count.filter(|count| could_repeat && *count == 0);
-        } else if has_uncovered && last_abort_at.is_some() && self.first_poll_at <= last_abort_at {
+            // It has the count of another id.
+            abort.look_count = None;
+        }
+        let (past, looks) = (aborts.past.clone(), aborts.looks.clone());
+        drop(aborts);
+        let Some(Past { times, look_count }) = past else {
+            return Following::AsBefore;
+        };
+        if self.first_poll_at <= Some(times.end) && has_uncovered(consumer) {
             self.note_abort(Abort {
                 poll_count: self.poll_count,
-                look_count: look_count.filter(|_| !has_gone_on),
+                look_count: Some(look_count),
                 offsets: BTreeMap::new(),
             });
         }
-        match was_polled {
-            true => Following::PolledAfterAbort,
-            false => Following::AsBefore,
+        if self.last_look_at < Some(times.start) {
+            return Following::AsBefore;
         }
+        looks.fetch_add(1, SeqCst);
+        Following::PolledAfterAbort
     }
 
     /// Whether a transaction was aborted, and none of the producer's consumers was polled since.
@@ -714,8 +720,9 @@ impl Input {
         let look_count = match report {
             Report::AtOnce => state.look_count(),
             // The program may have gone on while the commit was running.
-            _ => self.look_count,
+            Report::NotYet(began) | Report::ByReceipt(began) => began.look_count,
         };
+        state.has_unheard_failure |= report != Report::AtOnce;
         state.note_abort(Abort {
             poll_count,
             look_count: Some(look_count),

@@ -480,6 +480,20 @@ fn no_commit_and_no_put_back_passes_the_records_of_an_unheard_failure() -> Resul
 }
 
 #[test]
+fn the_abort_of_a_later_transaction_does_not_tell_of_an_unheard_failure() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 4)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    let _unheard = copier.commit_in_vain(&mut producer, &mut consumer)?;
+    drop(producer.begin()?);
+    let refused = consumer.commit_offsets([(("t", 0), 3)]).wait();
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
+    consumer.seek(("t", 0), 2)?;
+    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+    assert_eq!(copier.copied(), Vec::from_iter(0..4));
+    Ok(())
+}
+
+#[test]
 fn a_consumer_hears_the_aborts_of_its_producers_successors() -> Result<()> {
     let copier = Copier::new(manual(), 1, 2)?;
     let mut consumer = copier.member().transactional(&copier.producer()?).build()?;
