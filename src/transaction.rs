@@ -359,7 +359,7 @@ impl<'a> Transaction<'a> {
     /// committed, but no other seek.
     ///
     /// An abort concerns all consumers of the producer. So loops that run side by side each need a
-    /// producer of their own.
+    /// producer of their own, and all transactions of a consumer need the same id and [`Broker`].
     ///
     /// After `OutcomeUnknown`, the consumer waits until the offsets of its group show the outcome.
     ///
@@ -377,7 +377,8 @@ impl<'a> Transaction<'a> {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// After any error, the transaction cannot be committed. Drop it, and poll again.
+    /// After any error, the transaction cannot be committed. Drop it, and poll each consumer whose
+    /// positions the next one gets.
     /// - `Fenced`: the consumer has lost a partition with records that no commit covers.
     /// - `Conflict`: an earlier transaction has failed, and the program may have dropped some of
     ///   the records. They come again with the next poll.
@@ -516,7 +517,8 @@ impl<'a> Transaction<'a> {
     ///
     /// Dropping the receipt does not stop the commit. If the commit fails, the consumers go back as
     /// after an abort. The records of polls in the meantime come again too, so the next transaction
-    /// with their positions fails with `Conflict`.
+    /// with their positions fails with `Conflict`. Once the receipt has shown the failure, in any
+    /// thread, a seek before the next poll skips the records that it passes.
     ///
     #[doc = example!(topic)]
     /// let mut producer = broker.transactional_producer("checkout").build()?;

@@ -651,6 +651,7 @@ impl LinkState {
         let is_in_doubt = |it: &Assigned| it.progress.marks.lock().in_doubt.is_some();
         let mut offsets = offsets.into_iter().flatten();
         let is_repetition = self.can_repeat()
+            && !self.has_unheard_failure
             && offsets.all(|(partition, it)| abort.offsets.get(partition) == Some(&it.offset))
             && !consumer.partitions.iter().any(is_in_doubt);
         if !is_repetition {

@@ -484,7 +484,9 @@ fn the_abort_of_a_later_transaction_does_not_tell_of_an_unheard_failure() -> Res
     let copier = Copier::new(manual(), 1, 4)?;
     let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
     let _unheard = copier.commit_in_vain(&mut producer, &mut consumer)?;
-    drop(producer.begin()?);
+    // The program cannot be repeating that transaction.
+    let refused = producer.begin()?.send_positions(&consumer);
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
     let refused = consumer.commit_offsets([(("t", 0), 3)]).wait();
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
     consumer.seek(("t", 0), 2)?;
