@@ -208,7 +208,7 @@ pub enum Cause {
         /// The version that annals sends.
         version: i16,
     },
-    /// `InvalidInput`: the broker would have to found a cluster, and was told to require peers.
+    /// `InvalidInput`: a broker that requires peers would have to found a cluster alone.
     #[error("the directory belongs to no cluster, and the broker has no peers to join")]
     NoPeers,
     /// A broker of a cluster cannot listen. The system's error decides the kind.

@@ -187,7 +187,7 @@ impl Console {
         self
     }
 
-    /// Leaves out all routes but `/metrics`, `/alive` and `/ready`, so that no record is shown.
+    /// Serves only `/metrics`, `/alive` and `/ready`, so that no record is shown.
     ///
     /// The metrics have the names of topics and groups.
     ///
