@@ -427,7 +427,8 @@ impl<'a> Transaction<'a> {
     ///
     /// # Errors
     /// As for [`send_positions`](Self::send_positions). To repeat an aborted transaction takes the
-    /// offsets that it had, because others could pass a record without results.
+    /// offsets that it had, because others could pass a record without results. Once a transaction
+    /// was refused, only a poll helps.
     pub fn send_offsets<P: Into<TopicPartition>, O: Into<CommittedOffset>>(
         &mut self,
         consumer: &Consumer,

@@ -25,6 +25,8 @@ pub(crate) struct Aborts {
     pub(crate) last_at_once: u64,
     pub(crate) last_not_yet: u64,
     pub(crate) last_by_receipt: u64,
+    /// When the last commit began that has failed in the background.
+    last_background_commit: Option<Instant>,
     /// The last aborts that have had no poll between them: the count before the first of them, and
     /// the count of looks.
     last_series: (u64, u64),
@@ -90,12 +92,24 @@ impl Aborts {
             self.last_series = (self.count, now.look_count);
         }
         self.count += 1;
-        let (last, began) = match report {
-            Report::AtOnce => (&mut self.last_at_once, now),
-            Report::NotYet(began) => (&mut self.last_not_yet, began),
-            Report::ByReceipt(began) => (&mut self.last_by_receipt, began),
+        let began = match report {
+            Report::AtOnce => {
+                self.last_at_once = self.count;
+                now
+            }
+            Report::NotYet(began) => {
+                self.last_not_yet = self.count;
+                self.last_background_commit = Some(began.time);
+                began
+            }
+            Report::ByReceipt(began) => {
+                // The receipt of an earlier commit does not tell of the last failure.
+                if self.last_background_commit <= Some(began.time) {
+                    self.last_by_receipt = self.count;
+                }
+                began
+            }
         };
-        *last = self.count;
         let past = self.past.get_or_insert(Past {
             times: began.time..now.time,
             look_count: began.look_count,

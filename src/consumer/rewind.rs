@@ -13,7 +13,7 @@
 //!
 //! The consumer goes back in its next poll, and not at the abort. So a program can repeat a
 //! transaction with the records that it still has. That ends with any poll, also an empty one, and
-//! also one of another consumer of the producer.
+//! also one of another consumer of the producer, and when another transaction is refused.
 
 use super::Consumer;
 use super::assigned::{Assigned, Sleeper};
@@ -141,7 +141,8 @@ struct LinkState {
 /// What an aborted transaction had. Only one with the same can repeat it.
 struct Abort {
     poll_count: u64,
-    /// The producer's look count. `None`: a consumer has looked for records since.
+    /// The producer's look count. `None`: a consumer has looked for records since, or another
+    /// transaction was refused.
     look_count: Option<u64>,
     offsets: BTreeMap<TopicPartition, u64>,
 }
@@ -640,21 +641,23 @@ impl LinkState {
     /// Fails if the new positions could cover records whose results are in no transaction, or
     /// could lack records whose results are in this one.
     fn ensure_nothing_is_skipped(
-        &self,
+        &mut self,
         consumer: &Consumer,
         offsets: Option<&[(TopicPartition, CommittedOffset)]>,
     ) -> Result<()> {
         self.refusal.clone().map_or(Ok(()), Err)?;
-        let Some(abort) = self.abort.as_ref().filter(|_| has_uncovered(consumer)) else {
+        let can_repeat = self.can_repeat() && !self.has_unheard_failure;
+        let Some(abort) = self.abort.as_mut().filter(|_| has_uncovered(consumer)) else {
             return Ok(());
         };
         let is_in_doubt = |it: &Assigned| it.progress.marks.lock().in_doubt.is_some();
         let mut offsets = offsets.into_iter().flatten();
-        let is_repetition = self.can_repeat()
-            && !self.has_unheard_failure
+        let is_repetition = can_repeat
             && offsets.all(|(partition, it)| abort.offsets.get(partition) == Some(&it.offset))
             && !consumer.partitions.iter().any(is_in_doubt);
         if !is_repetition {
+            // The error promises that the records come again, which a repetition would prevent.
+            abort.look_count = None;
             return Err(after_abort());
         }
         Ok(())
@@ -711,10 +714,14 @@ impl Input {
         let poll_count = self.poll_count;
         if ending == Ending::Committed {
             // If this transaction has repeated an aborted one, nothing is left to go back for.
-            let has_all = |abort: &Abort| abort.offsets.keys().all(|it| offsets.contains_key(it));
+            let is_repeated = state.abort.as_ref().is_some_and(|abort| {
+                abort.poll_count == poll_count
+                    && abort.offsets.keys().all(|it| offsets.contains_key(it))
+            });
             // But a receipt may have made the program drop further records meanwhile.
-            if state.abort_count == self.abort_count {
-                (state.abort).take_if(|abort| abort.poll_count == poll_count && has_all(abort));
+            if is_repeated && state.abort_count == self.abort_count {
+                state.abort = None;
+                state.has_unheard_failure = false;
             }
             return;
         }

@@ -496,6 +496,61 @@ fn the_abort_of_a_later_transaction_does_not_tell_of_an_unheard_failure() -> Res
 }
 
 #[test]
+fn a_repetition_does_not_skip_the_records_of_a_refused_transaction() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 4)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    let records = consumer.poll_now()?;
+    for (offset, ends_with_commit) in [(0, false), (1, true), (0, true)] {
+        let mut transaction = producer.begin()?;
+        transaction.send(&copier.copies, records.iter().nth(offset).unwrap())?;
+        let sent = transaction.send_offsets(&consumer, [(("t", 0), offset as u64 + 1)]);
+        if sent.is_ok() && ends_with_commit {
+            transaction.commit()?;
+        }
+    }
+    copier.finish(&mut producer, &mut consumer);
+    assert_eq!(copier.copied(), Vec::from_iter(0..4));
+    Ok(())
+}
+
+#[test]
+fn an_old_receipt_does_not_tell_of_a_later_failure() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 2)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    let old = copier.commit_in_vain(&mut producer, &mut consumer)?;
+    // This waits for the commit.
+    drop(producer.begin()?);
+    let _unheard = copier.commit_in_vain(&mut producer, &mut consumer)?;
+    let mut transaction = producer.begin()?;
+    old.wait().unwrap_err();
+    let refused = transaction.send_positions(&consumer);
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
+    drop(transaction);
+    copier.finish(&mut producer, &mut consumer);
+    assert_eq!(copier.copied(), [0, 1]);
+    Ok(())
+}
+
+#[test]
+fn an_unheard_failure_without_records_prevents_no_later_repetition() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 2)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+    let _unheard = copier.commit_in_vain(&mut producer, &mut consumer)?;
+    let mut transaction = producer.begin()?;
+    transaction.send_positions(&consumer)?;
+    transaction.commit()?;
+
+    append(&copier.source, 0, 2..4);
+    let records = consumer.poll_now()?;
+    drop(copier.begin(&mut producer, &records)?);
+    copier.copy(&mut producer, &consumer, &records)?;
+    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+    assert_eq!(copier.copied(), Vec::from_iter(0..4));
+    Ok(())
+}
+
+#[test]
 fn a_consumer_hears_the_aborts_of_its_producers_successors() -> Result<()> {
     let copier = Copier::new(manual(), 1, 2)?;
     let mut consumer = copier.member().transactional(&copier.producer()?).build()?;
