@@ -353,10 +353,10 @@ impl<'a> Transaction<'a> {
     /// If a transaction of this producer is aborted, also by a drop or a failed commit, the next
     /// poll goes back to the first record that is not committed. So a loop can log an error, and go
     /// on. It must not keep records of earlier polls then. Until it polls any of the producer's
-    /// consumers, the program can also repeat the transaction with the records that it has. So
-    /// positions that are sent before that poll say that all aborted records have results again. An
-    /// abort takes back an earlier [`seek`](Consumer::seek) to one of the records that are not
-    /// committed, but no other seek.
+    /// consumers, or another transaction is refused, the program can also repeat the transaction
+    /// with the records that it has. So positions that are sent before that poll say that all
+    /// aborted records have results again. An abort takes back an earlier [`seek`](Consumer::seek)
+    /// to one of the records that are not committed, but no other seek.
     ///
     /// An abort concerns all consumers of the producer. So loops that run side by side each need a
     /// producer of their own, and all transactions of a consumer need the same id and [`Broker`].
