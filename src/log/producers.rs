@@ -390,7 +390,8 @@ fn out_of_order(sender: BatchProducer, expected: i32) -> Error {
     let (id, found) = (sender.id, sender.base_sequence);
     error!(
         Conflict,
-        "expected the sequence {expected} from producer {id}, found {found}"
+        "expected the sequence {expected} from producer {id}, found {found}: an earlier batch of the \
+         producer was not stored, or a truncation or a restore has removed it"
     )
     .because(Reason::OutOfOrderSequence)
 }

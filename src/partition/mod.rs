@@ -598,7 +598,8 @@ impl Partition {
     /// stay keep their markers.
     ///
     /// Later records get these offsets again. A receipt for a removed record fails with
-    /// [`Conflict`](ErrorKind::Conflict), and so does the next flush of each producer. A reader
+    /// [`Conflict`](ErrorKind::Conflict), and so does the next flush of each producer. So can the
+    /// next transaction of a producer that has lost records here, but not those after it. A reader
     /// that has read on behind the new end fails with [`OutOfRange`](ErrorKind::OutOfRange).
     ///
     /// Consumer groups keep what they have committed. The consumers of a group that was beyond the

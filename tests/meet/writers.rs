@@ -362,7 +362,11 @@ pub fn note_end(world: &mut World, number: TransactionId, outcome: Status, resul
         return note_outcome(world, number, outcome);
     };
     let is_refusal = matches!(error.kind(), ErrorKind::Conflict | ErrorKind::NotFound);
-    if is_refusal && world.model.transactions[number].is_threatened {
+    let transaction = &world.model.transactions[number];
+    let was_truncated = |place: &Place| world.model.logs[place].was_truncated;
+    let has_lost_batch =
+        error.to_string().contains("a truncation") && transaction.places.iter().any(was_truncated);
+    if is_refusal && (transaction.is_threatened || has_lost_batch) {
         trace!(world, "    {error:?}");
     } else {
         world.tolerate(&error);

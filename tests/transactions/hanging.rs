@@ -68,6 +68,21 @@ fn a_truncation_keeps_the_marker_of_the_records_that_stay() -> Result<()> {
 }
 
 #[test]
+fn a_producer_hears_once_that_a_truncation_has_removed_its_records() -> Result<()> {
+    let world = World::create(&SimDisk::new(1), 1)?;
+    let mut producer = world.unbuffered("a")?;
+    commit(&world, &mut producer, 1)?;
+    commit(&world, &mut producer, 2)?;
+    assert_eq!(world.log(RIGHT)?.truncate(2)?, 2);
+    let error = commit(&world, &mut producer, 3).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Conflict);
+    assert!(error.to_string().contains("a truncation"), "{error}");
+    commit(&world, &mut producer, 4)?;
+    assert_eq!(world.numbers(RIGHT)?, [1, 4]);
+    Ok(())
+}
+
+#[test]
 fn a_truncation_does_not_split_a_transaction() -> Result<()> {
     let world = World::create(&SimDisk::new(1), 1)?;
     let (right, log) = (world.broker.topic("right")?, world.log(RIGHT)?);
