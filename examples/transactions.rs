@@ -13,7 +13,8 @@ fn book(broker: &Broker) -> Result<()> {
     let (debits, credits) = (broker.topic("debits")?, broker.topic("credits")?);
     let mut producer = broker.transactional_producer("bookkeeper").build()?;
     let options = broker.consumer().group("books").poll_records_max(3);
-    let mut consumer = options.subscribe(["transfers"]).until_end().build()?;
+    let options = options.subscribe(["transfers"]).transactional(&producer);
+    let mut consumer = options.until_end().build()?;
     while !consumer.has_ended() {
         let transfers = consumer.poll(Duration::from_secs(1))?;
         // If `?` returns early, the transaction is dropped, and that aborts it. A loop that went

@@ -17,7 +17,6 @@ use crate::topic::Topic;
 use crate::typed::TypedTopic;
 use crate::{Error, ErrorKind, Result};
 use crossbeam_channel::Receiver;
-use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
@@ -183,7 +182,7 @@ pub struct TransactionalProducer {
     /// The thread of [`Transaction::commit_async`] works with a copy of this producer, and returns
     /// it here.
     committing: Option<Receiver<Self>>,
-    aborts: Arc<Mutex<Aborts>>,
+    aborts: Arc<Aborts>,
 }
 
 debug!(TransactionalProducer, |producer| options: producer.options);
@@ -352,14 +351,13 @@ impl<'a> Transaction<'a> {
     ///
     /// If a transaction of this producer is aborted, also by a drop or a failed commit, the next
     /// poll goes back to the first record that is not committed. So a loop can log an error, and go
-    /// on. It must not keep records of earlier polls then. Until it polls any of the producer's
-    /// consumers, or another transaction is refused, the program can also repeat the transaction
-    /// with the records that it has. So positions that are sent before that poll say that all
-    /// aborted records have results again. An abort takes back an earlier [`seek`](Consumer::seek)
-    /// to one of the records that are not committed, but no other seek.
+    /// on. It must not keep records of earlier polls then, and a transaction that repeats the
+    /// aborted one without a poll is refused. To skip a record that cannot be handled,
+    /// [`seek`](Consumer::seek) past it after the abort. An abort takes back an earlier seek to one
+    /// of the records that are not committed, but no other seek.
     ///
     /// An abort concerns all consumers of the producer. So loops that run side by side each need a
-    /// producer of their own, and all transactions of a consumer need the same id and [`Broker`].
+    /// producer of their own.
     ///
     /// After `OutcomeUnknown`, the consumer waits until the offsets of its group show the outcome.
     ///
@@ -382,7 +380,8 @@ impl<'a> Transaction<'a> {
     /// - `Fenced`: the consumer has lost a partition with records that no commit covers.
     /// - `Conflict`: an earlier transaction has failed, and the program may have dropped some of
     ///   the records. They come again with the next poll.
-    /// - `InvalidInput`: the consumer has no group, or commits automatically.
+    /// - `InvalidInput`: the consumer has no group, or commits automatically, or its earlier
+    ///   transactions had another id.
     /// - Otherwise as for [`Consumer::commit`].
     #[doc(alias = "sendOffsetsToTransaction")]
     pub fn send_positions(&mut self, consumer: &Consumer) -> Result<()> {
@@ -426,9 +425,7 @@ impl<'a> Transaction<'a> {
     /// [`Consumer::commit_offsets`].
     ///
     /// # Errors
-    /// As for [`send_positions`](Self::send_positions). To repeat an aborted transaction takes the
-    /// offsets that it had, because others could pass a record without results. Once a transaction
-    /// was refused, only a poll helps.
+    /// As for [`send_positions`](Self::send_positions).
     pub fn send_offsets<P: Into<TopicPartition>, O: Into<CommittedOffset>>(
         &mut self,
         consumer: &Consumer,
@@ -468,7 +465,7 @@ impl<'a> Transaction<'a> {
     /// - `Conflict`: the [timeout](TransactionOptions::timeout) is over, `disk_bytes_max` has
     ///   deleted some of the records, or the consumer is no member and its group has members.
     ///   Also if the consumer has returned or put back records after the transaction got its
-    ///   positions.
+    ///   positions, or if a [truncation](Partition::truncate) has removed records of the producer.
     /// - `NotFound`: a topic was deleted.
     /// - `TooLarge`: the transaction has too many partitions or offsets.
     /// - `NoSpace`, `Poisoned`, `Io`, `Closed`: as for [`Partition::append`].
@@ -518,8 +515,8 @@ impl<'a> Transaction<'a> {
     ///
     /// Dropping the receipt does not stop the commit. If the commit fails, the consumers go back as
     /// after an abort. The records of polls in the meantime come again too, so the next transaction
-    /// with their positions fails with `Conflict`. Once the receipt has shown the failure, in any
-    /// thread, a seek before the next poll skips the records that it passes.
+    /// with their positions fails with `Conflict`. So does the next transaction with records from
+    /// before the receipt has shown the failure.
     ///
     #[doc = example!(topic)]
     /// let mut producer = broker.transactional_producer("checkout").build()?;
@@ -547,10 +544,9 @@ impl<'a> Transaction<'a> {
         let failure = self.failure.take();
         let is_reported = failure.is_some();
         let failure = failure.or_else(|| self.inputs.ensure_complete().err());
-        let (aborts, began) = (producer.aborts.clone(), producer.aborts.lock().now());
         // If a call has returned the failure already, the program has heard of it.
         if !is_reported {
-            self.inputs.report = Report::NotYet(began);
+            self.inputs.report = Report::Later;
         }
         // If the commit is known to fail, the consumers hear of that before their next poll.
         let inputs = match failure {
@@ -567,9 +563,8 @@ impl<'a> Transaction<'a> {
             let _ = give_back.send(producer);
             result
         });
-        let TransactionOptions { broker, id, .. } = &self.producer.options;
-        let (all, id) = (broker.aborts().clone(), id.clone());
-        receipt.watch_error(move || all.note_receipt(&id, &aborts, began))
+        let aborts = self.producer.aborts.clone();
+        receipt.watch_error(move || aborts.note_receipt())
     }
 
     /// Discards all records and offsets, as dropping does.

@@ -107,6 +107,7 @@ impl World {
             aborted.send(&self.broker.topic("right")?, Record::new(&[9; 4000]))?;
             aborted.abort()?;
 
+            let jobs = consumer.poll(Duration::ZERO)?;
             let mut transaction = producer.begin()?;
             for (topic, partition) in OUTPUTS {
                 let topic = self.broker.topic(topic)?;

@@ -144,7 +144,6 @@ impl Dispatcher {
     /// Does a round, and returns the next record. `Ok(None)`: the stream has ended.
     pub(super) fn poll_next(&mut self, waker: &Waker) -> Poll<Result<Option<Claim>>> {
         if self.is_stopped() {
-            self.consumer.note_interrupted_poll();
             return Poll::Ready(Ok(None));
         }
         let Self { consumer, queue } = self;
@@ -238,7 +237,6 @@ impl Queue {
     /// Does all work that is due. Returns `None` to wait, and `Some(None)` at the end.
     fn round(&mut self, consumer: &mut Consumer) -> Result<Option<Option<Claim>>> {
         if let Some(error) = self.errors.pop_front() {
-            consumer.note_interrupted_poll();
             return Err(error);
         }
         self.sleeper.clear_woken();

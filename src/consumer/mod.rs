@@ -254,7 +254,6 @@ impl Consumer {
     /// wait.
     fn look(&mut self) -> Result<Option<Records>> {
         if self.wakeup.take() {
-            self.note_interrupted_poll();
             return Ok(Some(Records::default()));
         }
         self.follow()?;

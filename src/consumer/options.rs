@@ -158,7 +158,7 @@ pub struct ConsumerOptions {
     /// Set by `until_end`. Each consumer gets ends of its own when it is built.
     pub(super) ends: Option<Arc<Ends>>,
     /// Those of the producer that `transactional` has named.
-    pub(crate) aborts: Option<Arc<Mutex<Aborts>>>,
+    pub(crate) aborts: Option<Arc<Aborts>>,
     instance_id: Option<Arc<str>>,
     client_id: Arc<str>,
     assignors: Vec<Assignor>,

@@ -11,13 +11,14 @@
 //! 3. A transaction is refused if its positions could lack a record that the program has got, or
 //!    could cover a record whose results were aborted.
 //!
-//! The consumer goes back in its next poll, and not at the abort. So a program can repeat a
-//! transaction with the records that it still has. That ends with any poll, also an empty one, and
-//! also one of another consumer of the producer, and when another transaction is refused.
+//! So after an abort, no transaction passes the aborted records until a poll has returned them
+//! again, or a seek has skipped them. Nothing here guesses what the program has done with records
+//! that it had before: a transaction that repeats an aborted one looks exactly like one that has
+//! dropped its records.
 
 use super::Consumer;
 use super::assigned::{Assigned, Sleeper};
-use crate::broker::{Aborts, Past, Report};
+use crate::broker::{AbortCounts, Aborts, Report};
 use crate::coordinator::{Commit, CommitKind, CommittedOffset};
 use crate::group::LogRecords;
 use crate::record::{Records, TopicPartition};
@@ -26,7 +27,6 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 use std::task::{Wake, Waker};
 use std::time::Instant;
 
@@ -115,72 +115,49 @@ pub(super) struct Link(Mutex<LinkState>);
 
 #[derive(Default)]
 struct LinkState {
-    /// The aborts of the producer that stores the results, and how many of them were noted.
-    producer: Option<(Arc<Mutex<Aborts>>, u64)>,
+    /// The aborts of the producer that stores the results, and those of them that were noted.
+    producer: Option<(Arc<Aborts>, AbortCounts)>,
     /// Counts the polls that have returned records, or the deliveries of a stream.
     poll_count: u64,
     /// When a poll has first returned records since the consumer last went back.
     first_poll_at: Option<Instant>,
-    /// When a poll has last looked for records, whatever it has found.
-    last_look_at: Option<Instant>,
     /// A transaction that has not ended has positions of the consumer.
     is_in_transaction: bool,
-    /// The first abort since the consumer last went back.
-    abort: Option<Abort>,
+    /// A transaction was aborted since the consumer last went back.
+    is_aborted: bool,
     /// Grows with each abort.
     abort_count: u64,
     /// The program has got records that no transaction covers, and has heard of no abort since. So
     /// it may still put their results into a transaction.
     may_hold_records: bool,
     /// A commit has failed in the background, and the program may act as if it had not.
-    has_unheard_failure: bool,
+    has_background_failure: bool,
     /// Each transaction gets this error until the consumer has gone back.
     refusal: Option<Error>,
 }
 
-/// What an aborted transaction had. Only one with the same can repeat it.
-struct Abort {
-    poll_count: u64,
-    /// The producer's look count. `None`: a consumer has looked for records since, or another
-    /// transaction was refused.
-    look_count: Option<u64>,
-    offsets: BTreeMap<TopicPartition, u64>,
-}
-
 impl Link {
-    pub(super) fn to(aborts: Option<&Arc<Mutex<Aborts>>>) -> Arc<Self> {
+    pub(super) fn to(aborts: Option<&Arc<Aborts>>) -> Arc<Self> {
         Arc::new(Self(Mutex::new(LinkState {
-            producer: aborts.map(|it| (it.clone(), it.lock().count)),
+            producer: aborts.map(|it| (it.clone(), it.counts())),
             ..LinkState::default()
         })))
     }
 
     /// Returns the state, with all aborts of the producer noted.
     fn lock(&self) -> MutexGuard<'_, LinkState> {
-        let mut guard = self.0.lock();
-        let state = &mut *guard;
-        let Some((aborts, noted)) = &mut state.producer else {
-            return guard;
-        };
-        let aborts = aborts.lock();
-        let known = std::mem::replace(noted, aborts.count);
-        if known == aborts.count {
-            drop(aborts);
-            return guard;
+        let mut state = self.0.lock();
+        if let Some((aborts, noted)) = &mut state.producer {
+            let counts = aborts.counts();
+            let known = std::mem::replace(noted, counts);
+            if counts.reported_at_once > known.reported_at_once {
+                state.note_abort(Report::AtOnce);
+            }
+            if counts.reported_later > known.reported_later {
+                state.note_abort(Report::Later);
+            }
         }
-        let is_reported = aborts.last_at_once > known;
-        let look_count = aborts.look_count_since(known).filter(|_| is_reported);
-        state.may_hold_records &= !is_reported;
-        if aborts.last_not_yet.max(aborts.last_by_receipt) > known {
-            state.has_unheard_failure = aborts.last_not_yet > aborts.last_by_receipt;
-        }
-        drop(aborts);
-        state.note_abort(Abort {
-            poll_count: state.poll_count,
-            look_count,
-            offsets: BTreeMap::new(),
-        });
-        guard
+        state
     }
 
     /// Fails while a transaction has positions of the consumer. Another commit would pass its
@@ -198,16 +175,6 @@ impl Link {
     /// The number of the last poll that has returned records.
     pub(super) fn last_poll(&self) -> Option<u64> {
         Some(self.lock().poll_count).filter(|count| *count > 0)
-    }
-
-    /// Notes that a poll looks for records, and returns the state.
-    fn count_look(&self) -> MutexGuard<'_, LinkState> {
-        let mut state = self.lock();
-        if let Some((aborts, _)) = &state.producer {
-            aborts.lock().looks.fetch_add(1, SeqCst);
-        }
-        state.last_look_at = Some(Instant::now());
-        state
     }
 
     /// Counts a poll that returns records, and returns its number.
@@ -280,22 +247,13 @@ impl Consumer {
         }
     }
 
-    /// Notes a poll that returns before it could go back. The program may drop its records then.
-    #[cold]
-    pub(super) fn note_interrupted_poll(&self) {
-        // In a forked child, nobody would release the lock.
-        if self.options.broker.check_process().is_ok() {
-            drop(self.link.count_look());
-        }
-    }
-
     /// Goes back if a transaction was aborted. Each poll does this first.
     pub(super) fn follow_transactions(&mut self) -> Result<()> {
-        let mut state = self.link.count_look();
-        let is_aborted = state.abort.take().is_some();
+        let mut state = self.link.lock();
+        let is_aborted = std::mem::take(&mut state.is_aborted);
         if is_aborted {
             state.first_poll_at = None;
-            state.has_unheard_failure &= state.may_hold_records;
+            state.has_background_failure &= state.may_hold_records;
             // The program may still have records from a poll beside a failing `commit_async`. They
             // come again now, so the next transaction could have their results twice.
             state.refusal = state.may_hold_records.then(after_abort);
@@ -321,7 +279,7 @@ impl Consumer {
                 };
                 // The place to go back to is known when the wait is over.
                 let from = progress.uncovered_from().filter(|_| !progress.is_waiting());
-                // A transaction that repeats the aborted one may still be running, and fail too.
+                // A later transaction may still be running, and fail too.
                 let sent = progress.marks.lock().sent;
                 progress.last_poll = sent.map(|sent| (state.poll_count, sent..sent));
                 progress.delivered.clear();
@@ -352,14 +310,7 @@ impl Consumer {
     pub(super) fn rewinds_to(&self, assigned: &Assigned) -> Option<u64> {
         // In a forked child, nobody would release the locks.
         self.options.broker.check_process().ok()?;
-        let (state, progress) = (self.link.lock(), &assigned.progress);
-        if progress.is_in_doubt() {
-            return Some(progress.marks.lock().settled);
-        }
-        if state.abort.is_none() || progress.has_chosen_position(state.abort_count) {
-            return None;
-        }
-        progress.uncovered_from()
+        self.link.lock().rewinds_to(&assigned.progress)
     }
 
     /// Follows a seek, which has replaced the `earlier` progress of a partition.
@@ -395,17 +346,11 @@ impl Consumer {
         self.options.broker.check_process()?;
         self.link.ensure_no_transaction()?;
         let state = self.link.lock();
-        let has_failed = state.abort.is_some() || state.refusal.is_some();
+        let has_failed = state.is_aborted || state.refusal.is_some();
         if state.producer.is_none() || !has_failed || state.knows_abort() {
             return Ok(());
         }
-        drop(state);
-        for (partition, committed) in offsets {
-            if committed.offset > self.position(partition)? {
-                return Err(after_abort());
-            }
-        }
-        Ok(())
+        state.ensure_next_poll_is_not_passed(self, offsets)
     }
 
     /// The partitions whose positions a commit stores.
@@ -438,7 +383,7 @@ pub(crate) enum Ending {
 #[derive(Default)]
 pub(crate) struct Inputs {
     /// Those of the producer.
-    aborts: Option<Arc<Mutex<Aborts>>>,
+    aborts: Option<Arc<Aborts>>,
     consumers: Vec<Input>,
     pub(crate) report: Report,
     pub(crate) ending: Ending,
@@ -450,15 +395,11 @@ struct Input {
     sleeper: Arc<Sleeper>,
     /// The poll count of the consumer when the transaction last got its positions.
     poll_count: u64,
-    /// The consumer's abort count when the transaction first got its positions.
-    abort_count: u64,
-    /// The positions cover records of an aborted transaction.
-    is_repeated: bool,
     offsets: BTreeMap<TopicPartition, (u64, Arc<Mutex<Marks>>)>,
 }
 
 impl Inputs {
-    pub(crate) fn new(aborts: &Arc<Mutex<Aborts>>) -> Self {
+    pub(crate) fn new(aborts: &Arc<Aborts>) -> Self {
         Self {
             aborts: Some(aborts.clone()),
             consumers: Vec::new(),
@@ -484,11 +425,8 @@ impl Inputs {
             );
         }
         let mut state = consumer.link.lock();
-        if let Some(aborts) = &self.aborts
-            && state.follow(aborts, consumer) == Following::PolledAfterAbort
-            && self.consumers.iter().any(|input| input.is_repeated)
-        {
-            return Err(after_abort());
+        if let Some(aborts) = &self.aborts {
+            state.watch(aborts, consumer)?;
         }
         let is_known = |input: &Input| Arc::ptr_eq(&input.link, &consumer.link);
         let index = self.consumers.iter().position(is_known);
@@ -498,8 +436,16 @@ impl Inputs {
                 "another transaction has positions of the consumer, and has not ended"
             );
         }
-        state.ensure_nothing_is_skipped(consumer, offsets.as_deref())?;
+        state.refusal.clone().map_or(Ok(()), Err)?;
         let offsets = offsets.map_or_else(|| positions(consumer), Ok)?;
+        if state.is_aborted {
+            // The positions leave out a partition in doubt, of which the program may have results.
+            let is_in_doubt = |it: &Assigned| it.progress.marks.lock().in_doubt.is_some();
+            if consumer.partitions.iter().any(is_in_doubt) {
+                return Err(after_abort());
+            }
+            state.ensure_next_poll_is_not_passed(consumer, &offsets)?;
+        }
         let (commit, records) = consumer.build_commit(CommitKind::Explicit, offsets)?;
 
         state.is_in_transaction = true;
@@ -508,8 +454,6 @@ impl Inputs {
                 link: consumer.link.clone(),
                 sleeper: consumer.sleeper.clone(),
                 poll_count: 0,
-                abort_count: state.abort_count,
-                is_repeated: state.abort.is_some() && has_uncovered(consumer),
                 offsets: BTreeMap::new(),
             });
             self.consumers.len() - 1
@@ -564,101 +508,68 @@ fn positions(consumer: &Consumer) -> Result<Vec<(TopicPartition, CommittedOffset
     consumer.committable().map(position).collect()
 }
 
-/// What a transaction finds out when it meets a consumer.
-#[derive(PartialEq)]
-enum Following {
-    AsBefore,
-    /// The consumer is new to the producer, and was polled after one of its aborts. So the program
-    /// has gone on, and repeats no aborted transaction.
-    PolledAfterAbort,
-}
-
 impl LinkState {
-    fn look_count(&self) -> u64 {
-        let producer = self.producer.as_ref();
-        producer.map_or(0, |(aborts, _)| aborts.lock().looks.load(SeqCst))
-    }
-
     /// Whether the consumer is going to go back, and the program acts in that knowledge.
     fn knows_abort(&self) -> bool {
-        self.abort.is_some() && !self.has_unheard_failure && !self.may_hold_records
+        self.is_aborted && !self.has_background_failure && !self.may_hold_records
     }
 
-    fn note_abort(&mut self, abort: Abort) {
+    fn note_abort(&mut self, report: Report) {
+        self.is_aborted = true;
         self.abort_count += 1;
-        self.abort.get_or_insert(abort);
+        match report {
+            Report::AtOnce => self.may_hold_records = false,
+            Report::Later => self.has_background_failure = true,
+        }
     }
 
     /// Watches the aborts of this producer from now on, and catches up with the earlier ones.
-    fn follow(&mut self, shared: &Arc<Mutex<Aborts>>, consumer: &Consumer) -> Following {
-        let looks = self
-            .producer
-            .as_ref()
-            .map(|(it, _)| it.lock().looks.clone());
-        let aborts = shared.lock();
-        if looks.is_some_and(|looks| Arc::ptr_eq(&looks, &aborts.looks)) {
-            // It is the same producer or a successor, whose aborts the consumer has heard.
-            if self
-                .producer
-                .as_ref()
-                .is_some_and(|(it, _)| !Arc::ptr_eq(it, shared))
-            {
-                self.producer = Some((shared.clone(), aborts.count));
-            }
-            return Following::AsBefore;
+    fn watch(&mut self, aborts: &Arc<Aborts>, consumer: &Consumer) -> Result<()> {
+        match &self.producer {
+            Some((watched, _)) if Arc::ptr_eq(watched, aborts) => return Ok(()),
+            Some((watched, _)) if watched.id != aborts.id => bail!(
+                InvalidInput,
+                "the transactions of the consumer have the id {:?}, and this one has {:?}: use one \
+                 id, or an abort would not bring its records back",
+                watched.id,
+                aborts.id
+            ),
+            _ => {}
         }
-        self.producer = Some((shared.clone(), aborts.count));
-        if let Some(abort) = &mut self.abort {
-            // It has the count of another id.
-            abort.look_count = None;
+        let counts = aborts.counts();
+        self.producer = Some((aborts.clone(), counts));
+        // A consumer that is going to go back has missed nothing.
+        let has_missed_abort = !self.is_aborted
+            && (self.first_poll_at.zip(counts.last_at)).is_some_and(|(poll, abort)| poll <= abort);
+        if has_missed_abort && has_uncovered(consumer) {
+            self.note_abort(Report::Later);
         }
-        let (past, looks) = (aborts.past.clone(), aborts.looks.clone());
-        drop(aborts);
-        let Some(Past { times, look_count }) = past else {
-            return Following::AsBefore;
-        };
-        if self.first_poll_at <= Some(times.end) && has_uncovered(consumer) {
-            self.note_abort(Abort {
-                poll_count: self.poll_count,
-                look_count: Some(look_count),
-                offsets: BTreeMap::new(),
-            });
-        }
-        if self.last_look_at < Some(times.start) {
-            return Following::AsBefore;
-        }
-        looks.fetch_add(1, SeqCst);
-        Following::PolledAfterAbort
+        Ok(())
     }
 
-    /// Whether a transaction was aborted, and none of the producer's consumers was polled since.
-    fn can_repeat(&self) -> bool {
-        self.abort.as_ref().is_some_and(|abort| {
-            abort.poll_count == self.poll_count && abort.look_count == Some(self.look_count())
-        })
+    /// Where the next poll goes back to, if it does.
+    fn rewinds_to(&self, progress: &Progress) -> Option<u64> {
+        if progress.is_in_doubt() {
+            return Some(progress.marks.lock().settled);
+        }
+        if !self.is_aborted || progress.has_chosen_position(self.abort_count) {
+            return None;
+        }
+        progress.uncovered_from()
     }
 
-    /// Fails if the new positions could cover records whose results are in no transaction, or
-    /// could lack records whose results are in this one.
-    fn ensure_nothing_is_skipped(
-        &mut self,
+    /// Fails if one of `offsets` comes after a record that the next poll returns.
+    fn ensure_next_poll_is_not_passed(
+        &self,
         consumer: &Consumer,
-        offsets: Option<&[(TopicPartition, CommittedOffset)]>,
+        offsets: &[(TopicPartition, CommittedOffset)],
     ) -> Result<()> {
-        self.refusal.clone().map_or(Ok(()), Err)?;
-        let can_repeat = self.can_repeat() && !self.has_unheard_failure;
-        let Some(abort) = self.abort.as_mut().filter(|_| has_uncovered(consumer)) else {
-            return Ok(());
-        };
-        let is_in_doubt = |it: &Assigned| it.progress.marks.lock().in_doubt.is_some();
-        let mut offsets = offsets.into_iter().flatten();
-        let is_repetition = can_repeat
-            && offsets.all(|(partition, it)| abort.offsets.get(partition) == Some(&it.offset))
-            && !consumer.partitions.iter().any(is_in_doubt);
-        if !is_repetition {
-            // The error promises that the records come again, which a repetition would prevent.
-            abort.look_count = None;
-            return Err(after_abort());
+        for (partition, committed) in offsets {
+            let assigned = &consumer.partitions[consumer.find(partition)?];
+            let rewound = self.rewinds_to(&assigned.progress);
+            if committed.offset > rewound.unwrap_or(assigned.position) {
+                return Err(after_abort());
+            }
         }
         Ok(())
     }
@@ -672,9 +583,9 @@ fn has_uncovered(consumer: &Consumer) -> bool {
 fn after_abort() -> Error {
     error!(
         Conflict,
-        "an earlier transaction of the producer has failed: abort this one too, and poll each of its \
-         consumers again to get all records that are not committed. Loops that run side by side \
-         each need a producer of their own"
+        "an earlier transaction of the producer has failed: abort this one too, drop the records at \
+         hand, and poll each consumer again to get all records that are not committed. To skip a \
+         record, seek past it first. Loops that run side by side each need a producer of their own"
     )
 }
 
@@ -687,7 +598,7 @@ impl Drop for Inputs {
             return;
         }
         if let Some(aborts) = &self.aborts {
-            Aborts::note(aborts, self.report);
+            aborts.note(self.report);
         }
         // Only now, or a consumer would go back twice.
         for input in self.consumers.drain(..) {
@@ -700,41 +611,18 @@ impl Input {
     fn end(&self, ending: Ending, report: Report) {
         let mut state = self.link.lock();
         state.is_in_transaction = false;
-        let mut offsets = BTreeMap::new();
-        for (partition, &(offset, ref marks)) in &self.offsets {
+        for (offset, marks) in self.offsets.values() {
             let mut marks = marks.lock();
             marks.sent = None;
             match ending {
                 Ending::Aborted => {}
-                Ending::Unknown => marks.in_doubt = Some(offset),
-                Ending::Committed => marks.settled = marks.settled.max(offset),
+                Ending::Unknown => marks.in_doubt = Some(*offset),
+                Ending::Committed => marks.settled = marks.settled.max(*offset),
             }
-            offsets.insert(partition.clone(), offset);
         }
-        let poll_count = self.poll_count;
-        if ending == Ending::Committed {
-            // If this transaction has repeated an aborted one, nothing is left to go back for.
-            let is_repeated = state.abort.as_ref().is_some_and(|abort| {
-                abort.poll_count == poll_count
-                    && abort.offsets.keys().all(|it| offsets.contains_key(it))
-            });
-            // But a receipt may have made the program drop further records meanwhile.
-            if is_repeated && state.abort_count == self.abort_count {
-                state.abort = None;
-                state.has_unheard_failure = false;
-            }
-            return;
+        // The consumer must not see the marks of a failed transaction without its abort.
+        if ending != Ending::Committed {
+            state.note_abort(report);
         }
-        let look_count = match report {
-            Report::AtOnce => state.look_count(),
-            // The program may have gone on while the commit was running.
-            Report::NotYet(began) | Report::ByReceipt(began) => began.look_count,
-        };
-        state.has_unheard_failure |= report != Report::AtOnce;
-        state.note_abort(Abort {
-            poll_count,
-            look_count: Some(look_count),
-            offsets,
-        });
     }
 }

@@ -289,7 +289,6 @@ impl<T> RecordStream<T> {
     /// Those of [the stream](Self#errors). `Closed` if the stream had stopped before the call.
     pub fn poll(&mut self, timeout: Duration) -> Result<Option<Delivery<T>>> {
         if self.dispatcher.is_stopped() {
-            self.consumer().note_interrupted_poll();
             bail!(Closed, "the stream has ended");
         }
         self.block(Some(timeout)).transpose()

@@ -1,9 +1,7 @@
 //! Random loops that copy records in transactions. Each input has one copy, whatever fails.
 //!
 //! The loops keep to the rules of `Transaction::send_positions`: they drop records only after a
-//! failure, and they seek back only over records whose results they do not send. Each round polls
-//! before it sends positions, because it would otherwise repeat a failed transaction without the
-//! records.
+//! failure, and they seek back only over records whose results they do not send.
 //!
 //! `commit_async` runs in a thread, so a seed does not always repeat a failure. The steps show it.
 
@@ -284,18 +282,17 @@ fn consumer_round(
     if polled.numbers.is_empty() && world.happens(2, "no transaction without records") {
         return Ok(0);
     }
-    let has_polled = !polled.consumers.is_empty();
     if world.happens(2, "send the positions of all consumers") {
         polled.consumers.extend(0..consumers.len());
     }
-    // Only a transaction without a poll of its own can be repeated.
-    let has_inner_poll = !has_polled || world.happens(4, "the transaction will poll");
+    // A second poll of the same records would make a repetition send them twice.
+    let has_inner_poll = world.happens(4, "the transaction will poll");
     loop {
         let mut attempt = || {
             let mut transaction = world.begin(producer)?;
             if has_inner_poll {
                 let index = world.random.usize(..consumers.len());
-                if has_polled && world.happens(2, "send positions before the poll, too") {
+                if world.happens(2, "send positions before the poll, too") {
                     transaction.send_positions(&consumers[index])?;
                 }
                 polled.poll(world, consumers, index)?;
@@ -359,7 +356,7 @@ fn stream_round(
     for delivery in held {
         finish(world, &mut transaction, delivery)?;
     }
-    for _ in 0..world.random.u32(u32::from(early_count == 0)..3) {
+    for _ in 0..world.random.u32(u32::from(!world.has_faults)..3) {
         let Some(delivery) = poll_stream(world, stream)? else {
             break;
         };

@@ -138,16 +138,54 @@ fn an_abort_before_the_first_positions_skips_nothing() -> Result<()> {
 }
 
 #[test]
-fn a_transaction_can_be_repeated_with_the_records_at_hand() -> Result<()> {
-    let copier = Copier::new(manual(), 1, 6)?;
+fn positions_are_refused_after_an_abort_until_the_next_poll() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 10)?;
     let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
-    for _ in 0..2 {
-        let records = consumer.poll_now()?;
+    // The program repeats the transaction, or has dropped the records.
+    for keeps_records in [true, false, true, false] {
+        let mut records = consumer.poll_now()?;
         drop(copier.begin(&mut producer, &records)?);
+        if !keeps_records {
+            records = Records::default();
+        }
+        let refused = copier.copy(&mut producer, &consumer, &records);
+        assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
+        let records = consumer.poll_now()?;
         copier.copy(&mut producer, &consumer, &records)?;
     }
     assert_eq!(copier.finish(&mut producer, &mut consumer), []);
-    assert_eq!(copier.copied(), Vec::from_iter(0..6));
+    assert_eq!(copier.copied(), Vec::from_iter(0..10));
+    Ok(())
+}
+
+#[test]
+fn a_transaction_can_set_aside_a_record_that_a_seek_has_skipped() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 3)?;
+    let mut producer = copier.producer()?;
+    let mut consumer = copier.member().transactional(&producer).build()?;
+    drop(copier.begin(&mut producer, &consumer.poll_now()?)?);
+    consumer.seek(("t", 0), 1)?;
+    let mut transaction = producer.begin()?;
+    transaction.send(&copier.copies, Record::new("100"))?;
+    transaction.send_positions(&consumer)?;
+    transaction.commit()?;
+    // The second record comes again, so the program must not use the one that it has.
+    let refused = producer.begin()?.send_offsets(&consumer, [(("t", 0), 2)]);
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
+    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+    assert_eq!(copier.copied(), [1, 2, 100]);
+    Ok(())
+}
+
+#[test]
+fn the_transactions_of_a_consumer_need_one_id() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 4)?;
+    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
+    let records = consumer.poll_now()?;
+    copier.copy(&mut producer, &consumer, &records)?;
+    let mut other = copier.broker.transactional_producer("other").build()?;
+    let refused = other.begin()?.send_positions(&consumer);
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::InvalidInput);
     Ok(())
 }
 
@@ -186,13 +224,6 @@ fn a_poll_of_one_consumer_after_an_abort_skips_nothing_of_another() -> Result<()
         let records = [consumers[0].poll_now()?, consumers[1].poll_now()?];
         copy(&consumers, &records, false)?;
         assert_eq!(copier.copied(), Vec::from_iter(0..4));
-
-        // Without a poll in between, a transaction with both consumers can still be repeated.
-        append(&other, 0, [4]);
-        let records = [consumers[1].poll_now()?];
-        copy(&consumers, &records, true)?;
-        copy(&consumers, &records, false)?;
-        assert_eq!(copier.copied(), Vec::from_iter(0..5));
     }
     Ok(())
 }
@@ -223,21 +254,6 @@ fn an_abort_takes_back_a_seek_that_has_put_back_a_part_of_the_poll() -> Result<(
     transaction.send_positions(&consumer)?;
     transaction.abort()?;
     assert_eq!(seen(&consumer.poll_now()?), [(0, 0), (0, 1)]);
-    Ok(())
-}
-
-#[test]
-fn a_transaction_that_repeats_some_partitions_lets_the_others_go_back() -> Result<()> {
-    let copier = Copier::new(manual(), 2, 1)?;
-    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
-    assert_eq!(consumer.poll_now()?.len(), 2);
-    let mut transaction = producer.begin()?;
-    transaction.send_positions(&consumer)?;
-    transaction.abort()?;
-    let mut transaction = producer.begin()?;
-    transaction.send_offsets(&consumer, [(("t", 0), 1)])?;
-    transaction.commit()?;
-    assert_eq!(seen(&consumer.poll_now()?), [(1, 0)]);
     Ok(())
 }
 
@@ -325,7 +341,7 @@ fn a_rebalance_between_transactions_is_no_error() -> Result<()> {
 #[test]
 fn a_poll_beside_an_async_commit_that_fails_skips_nothing() -> Result<()> {
     // With two records, that poll is empty.
-    for (count, is_repetition) in [(6, false), (2, false), (6, true)] {
+    for count in [6, 2] {
         let disk = SimDisk::new(1);
         let options = Broker::options().maintenance(Maintenance::Manual);
         let copier = Copier::new(options.open_in(disk.root())?, 1, count)?;
@@ -334,9 +350,6 @@ fn a_poll_beside_an_async_commit_that_fails_skips_nothing() -> Result<()> {
         let mut consumer = copier.member().build()?;
         let doomed = copier.broker.create_topic("doomed", TopicOptions::new())?;
         let records = consumer.poll(NOW)?;
-        if is_repetition {
-            drop(copier.begin(&mut producer, &records)?);
-        }
         let mut transaction = copier.begin(&mut producer, &records)?;
         transaction.send(&doomed, Record::new("x"))?;
         copier.broker.delete_topic("doomed")?;
@@ -415,8 +428,8 @@ fn a_commit_does_not_undo_the_receipt_of_an_earlier_failure() -> Result<()> {
 }
 
 #[test]
-fn a_seek_skips_the_records_of_a_failed_commit_only_after_its_receipt() -> Result<()> {
-    for (is_heard, expected) in [(false, &[0, 1][..]), (true, &[])] {
+fn a_seek_does_not_skip_the_records_of_a_commit_that_has_failed_in_the_background() -> Result<()> {
+    for is_heard in [false, true] {
         let copier = Copier::new(manual(), 1, 2)?;
         let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
         let failed = copier.commit_in_vain(&mut producer, &mut consumer)?;
@@ -428,7 +441,7 @@ fn a_seek_skips_the_records_of_a_failed_commit_only_after_its_receipt() -> Resul
         }
         consumer.seek(("t", 0), 2)?;
         copier.finish(&mut producer, &mut consumer);
-        assert_eq!(copier.copied(), expected);
+        assert_eq!(copier.copied(), [0, 1]);
     }
     Ok(())
 }
@@ -484,7 +497,6 @@ fn the_abort_of_a_later_transaction_does_not_tell_of_an_unheard_failure() -> Res
     let copier = Copier::new(manual(), 1, 4)?;
     let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
     let _unheard = copier.commit_in_vain(&mut producer, &mut consumer)?;
-    // The program cannot be repeating that transaction.
     let refused = producer.begin()?.send_positions(&consumer);
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
     let refused = consumer.commit_offsets([(("t", 0), 3)]).wait();
@@ -496,11 +508,12 @@ fn the_abort_of_a_later_transaction_does_not_tell_of_an_unheard_failure() -> Res
 }
 
 #[test]
-fn a_repetition_does_not_skip_the_records_of_a_refused_transaction() -> Result<()> {
+fn a_repetition_of_one_record_does_not_skip_the_others() -> Result<()> {
     let copier = Copier::new(manual(), 1, 4)?;
     let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
     let records = consumer.poll_now()?;
-    for (offset, ends_with_commit) in [(0, false), (1, true), (0, true)] {
+    // The program repeats its first transaction, and drops the rest of the poll.
+    for (offset, ends_with_commit) in [(0, false), (0, true)] {
         let mut transaction = producer.begin()?;
         transaction.send(&copier.copies, records.iter().nth(offset).unwrap())?;
         let sent = transaction.send_offsets(&consumer, [(("t", 0), offset as u64 + 1)]);
@@ -514,43 +527,6 @@ fn a_repetition_does_not_skip_the_records_of_a_refused_transaction() -> Result<(
 }
 
 #[test]
-fn an_old_receipt_does_not_tell_of_a_later_failure() -> Result<()> {
-    let copier = Copier::new(manual(), 1, 2)?;
-    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
-    let old = copier.commit_in_vain(&mut producer, &mut consumer)?;
-    // This waits for the commit.
-    drop(producer.begin()?);
-    let _unheard = copier.commit_in_vain(&mut producer, &mut consumer)?;
-    let mut transaction = producer.begin()?;
-    old.wait().unwrap_err();
-    let refused = transaction.send_positions(&consumer);
-    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
-    drop(transaction);
-    copier.finish(&mut producer, &mut consumer);
-    assert_eq!(copier.copied(), [0, 1]);
-    Ok(())
-}
-
-#[test]
-fn an_unheard_failure_without_records_prevents_no_later_repetition() -> Result<()> {
-    let copier = Copier::new(manual(), 1, 2)?;
-    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
-    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
-    let _unheard = copier.commit_in_vain(&mut producer, &mut consumer)?;
-    let mut transaction = producer.begin()?;
-    transaction.send_positions(&consumer)?;
-    transaction.commit()?;
-
-    append(&copier.source, 0, 2..4);
-    let records = consumer.poll_now()?;
-    drop(copier.begin(&mut producer, &records)?);
-    copier.copy(&mut producer, &consumer, &records)?;
-    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
-    assert_eq!(copier.copied(), Vec::from_iter(0..4));
-    Ok(())
-}
-
-#[test]
 fn a_consumer_hears_the_aborts_of_its_producers_successors() -> Result<()> {
     let copier = Copier::new(manual(), 1, 2)?;
     let mut consumer = copier.member().transactional(&copier.producer()?).build()?;
@@ -559,20 +535,6 @@ fn a_consumer_hears_the_aborts_of_its_producers_successors() -> Result<()> {
         assert_eq!(seen(&records), [(0, 0), (0, 1)]);
         drop(copier.begin(&mut copier.producer()?, &records)?);
     }
-    Ok(())
-}
-
-#[test]
-fn each_transaction_can_be_repeated_with_a_new_producer() -> Result<()> {
-    let copier = Copier::new(manual(), 1, 6)?;
-    let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
-    for _ in 0..3 {
-        let records = consumer.poll_now()?;
-        drop(copier.begin(&mut producer, &records)?);
-        producer = copier.producer()?;
-        copier.copy(&mut producer, &consumer, &records)?;
-    }
-    assert_eq!(copier.copied(), Vec::from_iter(0..6));
     Ok(())
 }
 
@@ -906,7 +868,7 @@ also_connected! {
     a_transactional_stream_keeps_the_order_and_counts_its_retries,
     an_abort_moves_the_consumer_back,
     an_abort_before_the_first_positions_skips_nothing,
-    a_transaction_can_be_repeated_with_the_records_at_hand,
+    positions_are_refused_after_an_abort_until_the_next_poll,
     an_abort_keeps_a_seek_and_an_explicit_commit,
     a_transaction_cannot_commit_a_poll_after_its_positions,
     a_transaction_cannot_commit_results_of_a_revoked_partition,
