@@ -141,12 +141,16 @@ impl TransactionOptions {
     #[doc(alias = "initTransactions")]
     pub fn build(self) -> Result<TransactionalProducer> {
         self.compression.codec()?;
+        let aborts = self.broker.aborts();
+        // A program that replaces its producer after a poll may drop the records now.
+        let note_failure = |_: &Error| aborts.note_failed_start(&self.id);
+        self.broker.check()?;
         Ok(TransactionalProducer {
-            producer: self.init(None)?,
+            producer: self.init(None).inspect_err(note_failure)?,
             sequences: BTreeMap::new(),
             needs_epoch: false,
             committing: None,
-            aborts: self.broker.aborts().begin(&self.id),
+            aborts: aborts.begin(&self.id),
             options: self,
         })
     }
@@ -352,14 +356,19 @@ impl<'a> Transaction<'a> {
     /// If a transaction of this producer is aborted, also by a drop or a failed commit, the next
     /// poll goes back to the first record that is not committed. So a loop can log an error, and go
     /// on. It must not keep records of earlier polls then, and a transaction that repeats the
-    /// aborted one without a poll is refused. To skip a record that cannot be handled,
-    /// [`seek`](Consumer::seek) past it after the abort. An abort takes back an earlier seek to one
-    /// of the records that are not committed, but no other seek.
+    /// aborted one without a poll is refused. So is a [`seek`](Consumer::seek) or a commit past
+    /// the aborted records: if one of them cannot be handled, leave it out of the next transaction.
+    /// An abort takes back an earlier seek to one of the records that are not committed, but no
+    /// other seek.
+    ///
+    /// A program that can fail by itself between a poll and [`begin`](TransactionalProducer::begin)
+    /// has to begin first. Otherwise there is no abort that could bring the records back.
     ///
     /// An abort concerns all consumers of the producer. So loops that run side by side each need a
     /// producer of their own.
     ///
     /// After `OutcomeUnknown`, the consumer waits until the offsets of its group show the outcome.
+    /// Until then, a seek to the records of that transaction has no effect.
     ///
     #[doc = example!(consumer)]
     /// let invoices = broker.create_topic("invoices", TopicOptions::new())?;
@@ -391,7 +400,8 @@ impl<'a> Transaction<'a> {
     /// Like [`send_positions`](Self::send_positions), for what a stream has finished.
     ///
     /// The stream has to be [`transactional`](ConsumerOptions::transactional). Give each delivery
-    /// its outcome first. If the transaction is aborted, the acknowledged records come again.
+    /// its outcome first. If the transaction is aborted, the acknowledged records come again, and
+    /// those that have failed keep their count of attempts.
     ///
     /// This waits until the dead letters of the stream are durable. They are not a part of the
     /// transaction, so after an abort a record can have two of them.

@@ -21,7 +21,7 @@ pub(crate) enum Report {
     /// A call has returned an error, or the program has ended the transaction itself.
     #[default]
     AtOnce,
-    /// The commit ran in the background. The program may hear of it at any time, or never.
+    /// The program may hear of it at any time or never, and may keep the records that it has.
     Later,
 }
 
@@ -88,6 +88,11 @@ impl Aborts {
 pub(crate) struct AbortsById(Mutex<HashMap<Arc<str>, Arc<Mutex<Lineage>>>>);
 
 impl AbortsById {
+    /// Notes that a producer with this id could not be built.
+    pub(crate) fn note_failed_start(&self, id: &Arc<str>) {
+        self.begin(id).note(Report::Later);
+    }
+
     /// The aborts of a new producer.
     pub(crate) fn begin(&self, id: &Arc<str>) -> Arc<Aborts> {
         let mut all = self.0.lock();

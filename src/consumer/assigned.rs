@@ -395,7 +395,11 @@ impl Assigned {
                         Reset::Error => return Err(error.at(&self.partition)),
                     };
                     let from_offset = self.position;
+                    let earlier = self.progress.clone();
                     self.seek(start)?;
+                    if self.position < from_offset {
+                        self.keep_unsettled(earlier);
+                    }
                     self.announce_reset(options, from_offset, &error);
                     if reset == Reset::Latest && options.commits_start() {
                         // A later member must not begin at a later end. The consumer commits this

@@ -128,6 +128,8 @@ impl Consumer {
     /// - `OutOfRange`: the position is beyond the end of the partition.
     /// - `Unavailable`: a partition is not open yet, a transaction has its offset,
     ///   or a cluster has no majority.
+    /// - `Conflict` also if [transactions](crate::Transaction::send_positions) commit the positions
+    ///   of the consumer, and this commit would pass records that none of them has.
     /// - `OutcomeUnknown`: a cluster has not responded in time, and may still take the commit.
     /// - `NoSpace`, `Poisoned`, `Io`: the commit cannot be stored.
     #[doc(alias = "commitSync")]
@@ -199,8 +201,7 @@ impl Consumer {
     /// ```
     ///
     /// # Errors
-    /// As [`commit`](Self::commit). `TooLarge` if a text has more than 4,096 bytes. `Conflict` also
-    /// if an offset would pass records whose transaction has failed in the background.
+    /// As [`commit`](Self::commit). `TooLarge` if a text has more than 4,096 bytes.
     pub fn commit_offsets<P: Into<TopicPartition>, O: Into<CommittedOffset>>(
         &self,
         offsets: impl IntoIterator<Item = (P, O)>,

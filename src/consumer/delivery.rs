@@ -126,6 +126,7 @@ impl<T: fmt::Debug> fmt::Debug for Delivery<T> {
 }
 
 /// Why a delivery was not acknowledged.
+#[derive(Clone)]
 pub(super) enum Failure {
     Retry(String),
     Reject(String),

@@ -69,6 +69,7 @@ pub(super) struct Queue {
     /// Sends the dead letters.
     producer: Producer,
     sleeper: Arc<Sleeper>,
+    is_transactional: bool,
     phase: Phase,
     /// The timer wakes the consumer at this time, or has done so.
     alarm: Duration,
@@ -105,6 +106,7 @@ impl Dispatcher {
             errors: VecDeque::new(),
             producer: producer.block_max(Duration::ZERO).build()?,
             sleeper: consumer.sleeper.clone(),
+            is_transactional: consumer.options.is_transactional(),
             phase: Phase::Running,
             alarm: Duration::ZERO,
         };
@@ -457,6 +459,9 @@ impl Queue {
                 Ok(Some(_)) => {
                     let ((partition, offset), reason) = (place(&failed), failed.failure.reason());
                     tracing::warn!(%partition, offset, reason, "a record became a dead letter");
+                    if self.is_transactional {
+                        unfinished.set_aside(offset);
+                    }
                 }
                 Err(error) => self.dead_letter_failed(unfinished, failed, error, now),
             }
@@ -511,6 +516,7 @@ fn forget_declined(consumer: &mut Consumer) {
             for offset in assigned.unfinished.declined() {
                 assigned.progress.forget_delivery(offset);
             }
+            assigned.unfinished.settle(assigned.progress.settled());
         }
     }
 }

@@ -256,8 +256,9 @@ impl Consumer {
         if self.wakeup.take() {
             return Ok(Some(Records::default()));
         }
-        self.follow()?;
-        let records = self.read(self.options.poll_records_max, self.options.poll_bytes_max)?;
+        let (count_max, bytes_max) = (self.options.poll_records_max, self.options.poll_bytes_max);
+        let records = self.follow().and_then(|()| self.read(count_max, bytes_max));
+        let records = records.inspect_err(|_| self.note_failed_poll())?;
         if self.group.is_some() && !records.is_empty() {
             self.note_poll(&records);
             self.commits.note_poll();
@@ -620,7 +621,8 @@ impl Consumer {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `NotFound` if the partition does not belong to this consumer. Otherwise as
+    /// `NotFound` if the partition does not belong to this consumer. `Conflict` if the seek would
+    /// pass records of an aborted [transaction](crate::Transaction::send_positions). Otherwise as
     /// [`Topic::partition`](crate::Topic::partition) and
     /// [`Partition::offset_for_time`](crate::Partition::offset_for_time).
     pub fn seek(
@@ -636,9 +638,9 @@ impl Consumer {
         if !matches!(start, StartAt::Offset(_)) {
             Partition::ask_leaders(&assigned.log)?;
         }
-        let earlier = assigned.progress.clone();
-        assigned.seek(start)?;
-        self.follow_seek(index, earlier);
+        if !self.seek_within_transactions(index, start)? {
+            return Ok(());
+        }
         let assigned = &mut self.partitions[index];
         assigned.unfinished = Default::default();
         assigned.must_commit = true;

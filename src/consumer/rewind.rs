@@ -4,27 +4,27 @@
 //! rules keep results and positions together:
 //!
 //! 1. After an abort, the next poll goes back to the first record that is not settled. A record is
-//!    *settled* if a transaction or the program has committed it, or a seek has left it behind.
-//!    A seek within the unsettled records settles none of them.
+//!    *settled* if a transaction has committed it, or a seek has left all unsettled records. A seek
+//!    within them settles none, and no commit outside of a transaction may pass them.
 //! 2. If it is not known whether a transaction was committed, its partitions wait until the
 //!    offsets of the group tell.
 //! 3. A transaction is refused if its positions could lack a record that the program has got, or
 //!    could cover a record whose results were aborted.
 //!
 //! So after an abort, no transaction passes the aborted records until a poll has returned them
-//! again, or a seek has skipped them. Nothing here guesses what the program has done with records
-//! that it had before: a transaction that repeats an aborted one looks exactly like one that has
+//! again. Nothing here guesses what the program has done with records that it had before: a
+//! transaction that repeats an aborted one looks exactly like one that has
 //! dropped its records.
 
-use super::Consumer;
 use super::assigned::{Assigned, Sleeper};
+use super::{Consumer, StartAt};
 use crate::broker::{AbortCounts, Aborts, Report};
 use crate::coordinator::{Commit, CommitKind, CommittedOffset};
 use crate::group::LogRecords;
-use crate::record::{Records, TopicPartition};
+use crate::record::{Chunk, Records, TopicPartition};
 use crate::{Error, Result};
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::task::{Wake, Waker};
@@ -39,11 +39,9 @@ pub(super) struct Progress {
     /// The records that a transactional stream has delivered, unless the program has said that
     /// they have failed. Settled ones are removed from time to time.
     delivered: BTreeSet<u64>,
-    /// The records that do not decode, and that such a stream has skipped. They stay skipped.
-    skipped: BTreeSet<u64>,
-    /// The abort count at the last seek, if that came after an abort. The seek then stands, unless
-    /// another abort follows before the next poll.
-    seek_after_abort: Option<u64>,
+    /// The records that polls have returned since the consumer has had a producer, without the gaps
+    /// between them. Settled ones are removed from time to time.
+    polled: VecDeque<Range<u64>>,
     /// The end of the records that the program may still have from before the consumer went back.
     held_end: u64,
     /// Taken over from [`Marks::in_doubt`]. The partition is not read while this is set.
@@ -66,6 +64,10 @@ impl Progress {
         let progress = Self::default();
         progress.settle(position);
         progress
+    }
+
+    pub(super) fn settled(&self) -> u64 {
+        self.marks.lock().settled
     }
 
     pub(super) fn settle(&self, offset: u64) {
@@ -102,9 +104,41 @@ impl Progress {
         (covered_end < self.results_end()).then_some(covered_end)
     }
 
-    /// Whether the program has chosen where to go on after the last abort.
-    fn has_chosen_position(&self, abort_count: u64) -> bool {
-        self.seek_after_abort == Some(abort_count)
+    /// The first record that the program has got, and that is not settled.
+    fn first_unsettled(&self) -> Option<u64> {
+        let settled = self.settled();
+        let polled = self.polled.iter().find(|offsets| offsets.end > settled);
+        let delivered = self.delivered.range(settled..).next().copied();
+        polled.map(|it| it.start.max(settled)).or(delivered)
+    }
+
+    fn add_polled(&mut self, records: &Chunk) {
+        let settled = self.settled();
+        while self.polled.front().is_some_and(|it| it.end <= settled) {
+            self.polled.pop_front();
+        }
+        for offset in (0..records.len()).map(|index| records.get(index).offset()) {
+            match self.polled.back_mut() {
+                Some(last) if last.end == offset => last.end += 1,
+                _ => self.polled.push_back(offset..offset + 1),
+            }
+        }
+    }
+
+    /// Notes that the program gives up its results from `position` on, but not the earlier ones.
+    fn put_back(&mut self, position: u64) {
+        let mut marks = self.marks.lock();
+        marks.sent = marks.sent.map(|sent| sent.min(position));
+        let (poll, last) = self
+            .last_poll
+            .take()
+            .unwrap_or((0, marks.settled..position));
+        self.last_poll = Some((poll, last.start.min(position)..position));
+        self.delivered.split_off(&position);
+        self.polled.retain(|offsets| offsets.start < position);
+        if let Some(last) = self.polled.back_mut() {
+            last.end = last.end.min(position);
+        }
     }
 }
 
@@ -125,13 +159,9 @@ struct LinkState {
     is_in_transaction: bool,
     /// A transaction was aborted since the consumer last went back.
     is_aborted: bool,
-    /// Grows with each abort.
-    abort_count: u64,
     /// The program has got records that no transaction covers, and has heard of no abort since. So
     /// it may still put their results into a transaction.
     may_hold_records: bool,
-    /// A commit has failed in the background, and the program may act as if it had not.
-    has_background_failure: bool,
     /// Each transaction gets this error until the consumer has gone back.
     refusal: Option<Error>,
 }
@@ -192,12 +222,17 @@ impl Consumer {
     /// Notes the records that a poll returns.
     pub(super) fn note_poll(&mut self, records: &Records) {
         let number = self.link.count_poll();
+        let has_producer = self.link.0.lock().producer.is_some();
         for chunk in records.chunks() {
             let (first, last) = (chunk.get(0), chunk.get(chunk.len() - 1));
             let Ok(index) = self.find(first.topic_partition()) else {
                 continue;
             };
-            let last_poll = &mut self.partitions[index].progress.last_poll;
+            let progress = &mut self.partitions[index].progress;
+            if has_producer {
+                progress.add_polled(chunk);
+            }
+            let last_poll = &mut progress.last_poll;
             let start = match last_poll.take() {
                 Some((same, offsets)) if same == number => offsets.start,
                 _ => first.offset(),
@@ -219,19 +254,17 @@ impl Consumer {
         }
     }
 
-    /// Notes that a transactional stream has skipped a record that does not decode.
-    pub(super) fn note_skip(&mut self, partition: &TopicPartition, offset: u64) {
-        if let Ok(index) = self.find(partition) {
-            let progress = &mut self.partitions[index].progress;
-            let settled = progress.marks.lock().settled;
-            progress.skipped = progress.skipped.split_off(&settled);
-            progress.skipped.insert(offset);
+    /// Notes that a poll returns an error. The program may drop the records of earlier polls then,
+    /// or may keep them.
+    #[cold]
+    pub(super) fn note_failed_poll(&self) {
+        // In a forked child, nobody would release the lock.
+        if self.options.broker.check_process().is_ok() {
+            let mut state = self.link.lock();
+            if state.producer.is_some() && state.may_hold_records {
+                state.note_abort(Report::Later);
+            }
         }
-    }
-
-    pub(super) fn has_skipped(&self, partition: &TopicPartition, offset: u64) -> bool {
-        let index = self.find(partition);
-        index.is_ok_and(|index| self.partitions[index].progress.skipped.contains(&offset))
     }
 
     /// Notes that the consumer is losing a partition, whose position it cannot send afterwards.
@@ -253,7 +286,6 @@ impl Consumer {
         let is_aborted = std::mem::take(&mut state.is_aborted);
         if is_aborted {
             state.first_poll_at = None;
-            state.has_background_failure &= state.may_hold_records;
             // The program may still have records from a poll beside a failing `commit_async`. They
             // come again now, so the next transaction could have their results twice.
             state.refusal = state.may_hold_records.then(after_abort);
@@ -270,9 +302,6 @@ impl Consumer {
                     progress.awaited = Some(offset);
                     group.forget_offset(&assigned.partition);
                 }
-                if progress.has_chosen_position(state.abort_count) {
-                    progress.settle(assigned.position);
-                }
                 progress.held_end = match state.may_hold_records {
                     true => progress.held_end.max(progress.results_end()),
                     false => 0,
@@ -283,10 +312,11 @@ impl Consumer {
                 let sent = progress.marks.lock().sent;
                 progress.last_poll = sent.map(|sent| (state.poll_count, sent..sent));
                 progress.delivered.clear();
+                progress.polled.clear();
                 from.into_iter().for_each(|from| assigned.rewind(from));
             }
             if let Some(offset) = assigned.progress.awaited {
-                assigned.unfinished = Default::default();
+                assigned.unfinished.rewind();
                 let waker = Waker::from(self.sleeper.clone());
                 match group.poll_stable_offset(&assigned.partition, &waker) {
                     Ok(true) => {
@@ -313,31 +343,44 @@ impl Consumer {
         self.link.lock().rewinds_to(&assigned.progress)
     }
 
-    /// Follows a seek, which has replaced the `earlier` progress of a partition.
-    ///
-    /// If the seek has put back some of the unsettled records, the program may have results for the
-    /// others, which an abort would lose. So the earlier progress goes on then.
-    pub(super) fn follow_seek(&mut self, index: usize, mut earlier: Progress) {
+    /// Moves a partition to `start`. Returns `false` if it stays, because a transaction is in doubt.
+    pub(super) fn seek_within_transactions(
+        &mut self,
+        index: usize,
+        start: StartAt,
+    ) -> Result<bool> {
+        let assigned = &mut self.partitions[index];
+        let (earlier, old_position) = (assigned.progress.clone(), assigned.position);
+        assigned.seek(start)?;
         if !self.options.can_join_transactions() {
-            return;
+            return Ok(true);
         }
-        let (state, assigned) = (self.link.lock(), &mut self.partitions[index]);
-        let position = assigned.position;
-        let mut marks = earlier.marks.lock();
-        marks.sent = marks.sent.map(|sent| sent.min(position));
-        let unsettled = marks.settled + 1..=earlier.results_end().max(earlier.held_end);
-        drop(marks);
-        if !unsettled.contains(&position) || earlier.is_in_doubt() && state.knows_abort() {
-            return;
-        }
-        earlier.last_poll = Some((state.poll_count, *unsettled.start() - 1..position));
-        earlier.delivered.clear();
-        earlier.seek_after_abort = state.knows_abort().then_some(state.abort_count);
+        let (position, is_aborted) = (assigned.position, self.link.lock().is_aborted);
+        let outcome =
+            if earlier.is_in_doubt() && (earlier.settled()..=old_position).contains(&position) {
+                // To go back could double the results, and to stay could lose them.
+                Ok(false)
+            } else if let Some(first) = earlier.first_unsettled()
+                && is_aborted
+                && (first + 1..=earlier.results_end()).contains(&position)
+            {
+                Err(error!(
+                    Conflict,
+                    "the results of {} from offset {first} on were aborted, and a seek to offset \
+                 {position} would lose them: poll again, and leave a record that cannot be handled \
+                 out of the next transaction",
+                    assigned.partition
+                ))
+            } else {
+                assigned.keep_unsettled(earlier);
+                return Ok(true);
+            };
+        let restored = assigned.seek(StartAt::Offset(old_position));
         assigned.progress = earlier;
+        restored.and(outcome)
     }
 
-    /// Fails if a commit of `offsets` could pass records whose transaction is running, or has failed
-    /// without the program's knowledge.
+    /// Fails if a commit of `offsets` could pass records whose results belong into a transaction.
     pub(super) fn ensure_no_results_are_passed(
         &self,
         offsets: &[(TopicPartition, CommittedOffset)],
@@ -346,11 +389,26 @@ impl Consumer {
         self.options.broker.check_process()?;
         self.link.ensure_no_transaction()?;
         let state = self.link.lock();
-        let has_failed = state.is_aborted || state.refusal.is_some();
-        if state.producer.is_none() || !has_failed || state.knows_abort() {
+        if state.producer.is_none() {
             return Ok(());
         }
-        state.ensure_next_poll_is_not_passed(self, offsets)
+        if state.is_aborted && has_uncovered(self) || state.refusal.is_some() {
+            state.ensure_next_poll_is_not_passed(self, offsets)?;
+        }
+        for (partition, committed) in offsets {
+            let first = self.partitions[self.find(partition)?]
+                .progress
+                .first_unsettled();
+            if let Some(first) = first.filter(|first| *first < committed.offset) {
+                bail!(
+                    Conflict,
+                    "no transaction has committed the results of {partition} from offset {first} \
+                     on, and an abort could not bring these records back after a commit: send the \
+                     positions in a transaction"
+                );
+            }
+        }
+        Ok(())
     }
 
     /// The partitions whose positions a commit stores.
@@ -364,8 +422,20 @@ impl Consumer {
 impl Assigned {
     fn rewind(&mut self, offset: u64) {
         let offset = offset.min(self.finished_end());
-        self.unfinished = Default::default();
+        self.unfinished.rewind();
         self.put_back(offset);
+    }
+
+    /// Follows a seek, which has replaced the `earlier` progress.
+    ///
+    /// If the seek has put back some of the unsettled records, the program may have results for the
+    /// others, which an abort would lose. So the earlier progress goes on then.
+    pub(super) fn keep_unsettled(&mut self, mut earlier: Progress) {
+        let unsettled = earlier.settled() + 1..=earlier.results_end().max(earlier.held_end);
+        earlier.put_back(self.position);
+        if unsettled.contains(&self.position) {
+            self.progress = earlier;
+        }
     }
 }
 
@@ -509,18 +579,9 @@ fn positions(consumer: &Consumer) -> Result<Vec<(TopicPartition, CommittedOffset
 }
 
 impl LinkState {
-    /// Whether the consumer is going to go back, and the program acts in that knowledge.
-    fn knows_abort(&self) -> bool {
-        self.is_aborted && !self.has_background_failure && !self.may_hold_records
-    }
-
     fn note_abort(&mut self, report: Report) {
         self.is_aborted = true;
-        self.abort_count += 1;
-        match report {
-            Report::AtOnce => self.may_hold_records = false,
-            Report::Later => self.has_background_failure = true,
-        }
+        self.may_hold_records &= report == Report::Later;
     }
 
     /// Watches the aborts of this producer from now on, and catches up with the earlier ones.
@@ -552,10 +613,7 @@ impl LinkState {
         if progress.is_in_doubt() {
             return Some(progress.marks.lock().settled);
         }
-        if !self.is_aborted || progress.has_chosen_position(self.abort_count) {
-            return None;
-        }
-        progress.uncovered_from()
+        progress.uncovered_from().filter(|_| self.is_aborted)
     }
 
     /// Fails if one of `offsets` comes after a record that the next poll returns.
@@ -584,8 +642,8 @@ fn after_abort() -> Error {
     error!(
         Conflict,
         "an earlier transaction of the producer has failed: abort this one too, drop the records at \
-         hand, and poll each consumer again to get all records that are not committed. To skip a \
-         record, seek past it first. Loops that run side by side each need a producer of their own"
+         hand, and poll each consumer again to get all records that are not committed. Loops that \
+         run side by side each need a producer of their own"
     )
 }
 

@@ -2,6 +2,7 @@
 
 use super::delivery::{Claim, Delivery, Failure};
 use super::dispatch::Dispatcher;
+use super::unfinished::{Earlier, Unfinished};
 use super::{Consumer, ConsumerOptions, StartAt};
 use crate::record::{RecordRef, TopicPartition};
 use crate::wait::{Budget, sleep_until};
@@ -403,20 +404,52 @@ impl<T> RecordStream<T> {
             Poll::Pending => Round::Pending,
             Poll::Ready(Err(error)) => Round::Item(Some(Err(error))),
             Poll::Ready(Ok(None)) => Round::Item(None),
-            Poll::Ready(Ok(Some(claim))) => match self.deliver(claim) {
-                Some(item) => {
-                    let consumer = &mut self.dispatcher.consumer;
-                    if let Ok(delivery) = &item
-                        && consumer.options.is_transactional()
-                    {
-                        let record = delivery.to_ref();
-                        consumer.note_delivery(record.topic_partition(), record.offset());
+            Poll::Ready(Ok(Some(claim))) => {
+                match self.unless_decided(claim).and_then(|it| self.deliver(it)) {
+                    Some(item) => {
+                        let consumer = &mut self.dispatcher.consumer;
+                        if let Ok(delivery) = &item
+                            && consumer.options.is_transactional()
+                        {
+                            let record = delivery.to_ref();
+                            consumer.note_delivery(record.topic_partition(), record.offset());
+                        }
+                        Round::Item(Some(item))
                     }
-                    Round::Item(Some(item))
+                    None => Round::Skipped,
                 }
-                None => Round::Skipped,
-            },
+            }
         }
+    }
+
+    /// Gives a record that an abort has brought back the outcome that it had. A failure then leads
+    /// to its retry or its dead letter, as it would have without the abort.
+    fn unless_decided(&mut self, claim: Claim) -> Option<Claim> {
+        let record = claim.record();
+        let policy = &self.dispatcher.queue.policy;
+        let has_topic = policy.dead_letters_for(&record).is_some();
+        let unfinished = self.unfinished_of(&record);
+        match unfinished.and_then(|it| it.earlier(record.offset()).cloned()) {
+            None => return Some(claim),
+            // An abort is the usual reason for that. The program need not hear of it again.
+            Some(Earlier::Failed {
+                failure: Failure::Dropped,
+                ..
+            }) if !has_topic => return Some(claim),
+            Some(Earlier::Failed { failure, .. }) => claim.fail(failure),
+            Some(Earlier::SetAside) => claim.ack(),
+        }
+        None
+    }
+
+    /// `None` unless the stream is transactional, and still has the partition.
+    fn unfinished_of(&mut self, record: &RecordRef<'_>) -> Option<&mut Unfinished> {
+        let consumer = &mut self.dispatcher.consumer;
+        if !consumer.options.is_transactional() {
+            return None;
+        }
+        let index = consumer.find(record.topic_partition()).ok()?;
+        Some(&mut consumer.partitions[index].unfinished)
     }
 
     /// Decodes a record. `None`: it does not decode, and becomes a dead letter.
@@ -439,12 +472,6 @@ impl<T> RecordStream<T> {
         claim: Claim,
         error: crate::Error,
     ) -> Option<Result<Delivery<T>>> {
-        let record = claim.record();
-        // An abort has moved the consumer back to it.
-        if (self.consumer()).has_skipped(record.topic_partition(), record.offset()) {
-            claim.ack();
-            return None;
-        }
         self.undecodable = Some(claim);
         Some(Err(error))
     }
@@ -452,11 +479,11 @@ impl<T> RecordStream<T> {
     /// Finishes a record that does not decode.
     #[cold]
     fn skip(&mut self, claim: Claim) {
-        let (record, consumer) = (claim.record(), &mut self.dispatcher.consumer);
+        let record = claim.record();
         let (partition, offset) = (record.topic_partition(), record.offset());
         tracing::warn!(%partition, offset, "a stream has skipped a record that does not decode");
-        if consumer.options.is_transactional() {
-            consumer.note_skip(partition, offset);
+        if let Some(unfinished) = self.unfinished_of(&record) {
+            unfinished.set_aside(offset);
         }
         claim.ack();
     }

@@ -29,6 +29,20 @@ pub(super) struct Unfinished {
     pub(super) dead_letters: Vec<(Failed, Receipt)>,
     /// The first failed record that a stopping stream has left for the next start.
     abandoned: Option<u64>,
+    /// What has become of records that an abort brings back, by their offsets.
+    earlier: BTreeMap<u64, Earlier>,
+}
+
+/// What a transactional stream remembers of a record across aborts. Otherwise a record whose
+/// failure aborts each transaction would never use up its retries.
+#[derive(Clone)]
+pub(super) enum Earlier {
+    /// It was skipped, or has a dead letter.
+    SetAside,
+    Failed {
+        attempt: u32,
+        failure: Failure,
+    },
 }
 
 /// A record that has failed. It is a copy, so that it does not keep a whole read in memory.
@@ -109,9 +123,14 @@ impl Unfinished {
         for (outcomes, _) in &self.open {
             for (index, failure) in outcomes.take_failures() {
                 outcomes.finish(index);
+                let record = outcomes.records.get(index);
+                let attempt = match self.earlier.remove(&record.offset()) {
+                    Some(Earlier::Failed { attempt, .. }) => attempt,
+                    _ => outcomes.attempt,
+                };
                 all.push(Failed {
-                    record: outcomes.records.get(index).detach(),
-                    attempt: outcomes.attempt,
+                    record: record.detach(),
+                    attempt,
                     failure,
                 });
             }
@@ -132,6 +151,37 @@ impl Unfinished {
     pub(super) fn take_due(&mut self, now: Duration) -> Option<(Failed, Step)> {
         let first = self.delayed.first_entry()?;
         (first.key().0 <= now).then(|| first.remove())
+    }
+
+    /// Forgets the unfinished records, because they come again, but not how they have failed.
+    pub(super) fn rewind(&mut self) {
+        let mut failed = self.take_failed();
+        // A program that leaves its loop at one record also drops those that it had not begun.
+        let is_dropped = |it: &Failed| matches!(it.failure, Failure::Dropped);
+        let dropped = failed.iter().filter(|it| is_dropped(it));
+        let first_dropped = dropped.map(|it| it.record.offset()).min();
+        failed.retain(|it| !is_dropped(it) || Some(it.record.offset()) == first_dropped);
+        let mut rewound = Self::default();
+        rewound.earlier = std::mem::take(&mut self.earlier);
+        for failed in failed.iter().chain(self.failed()) {
+            let (attempt, failure) = (failed.attempt, failed.failure.clone());
+            let earlier = Earlier::Failed { attempt, failure };
+            rewound.earlier.insert(failed.record.offset(), earlier);
+        }
+        *self = rewound;
+    }
+
+    pub(super) fn earlier(&self, offset: u64) -> Option<&Earlier> {
+        self.earlier.get(&offset)
+    }
+
+    pub(super) fn set_aside(&mut self, offset: u64) {
+        self.earlier.insert(offset, Earlier::SetAside);
+    }
+
+    /// Forgets what has become of the records before `settled`, which no abort brings back.
+    pub(super) fn settle(&mut self, settled: u64) {
+        self.earlier = self.earlier.split_off(&settled);
     }
 
     /// Gives up a record. No commit passes it, so it comes again after the next start.

@@ -17,7 +17,9 @@ impl Copier {
         let source = topic(&broker, partitions);
         for partition in 0..partitions {
             let first = u64::from(partition) * count;
-            append(&source, partition, first..first + count);
+            if count > 0 {
+                append(&source, partition, first..first + count);
+            }
         }
         let copies = broker.create_topic("copies", TopicOptions::new())?;
         Ok(Self {
@@ -159,21 +161,128 @@ fn positions_are_refused_after_an_abort_until_the_next_poll() -> Result<()> {
 }
 
 #[test]
-fn a_transaction_can_set_aside_a_record_that_a_seek_has_skipped() -> Result<()> {
-    let copier = Copier::new(manual(), 1, 3)?;
+fn a_seek_does_not_pass_the_records_of_an_aborted_transaction() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 0)?;
     let mut producer = copier.producer()?;
+    // Each record has a marker after it.
+    for number in ["0", "1", "2", "3"] {
+        let mut transaction = producer.begin()?;
+        transaction.send(&copier.source, Record::new(number))?;
+        transaction.commit()?;
+    }
     let mut consumer = copier.member().transactional(&producer).build()?;
-    drop(copier.begin(&mut producer, &consumer.poll_now()?)?);
-    consumer.seek(("t", 0), 1)?;
-    let mut transaction = producer.begin()?;
-    transaction.send(&copier.copies, Record::new("100"))?;
-    transaction.send_positions(&consumer)?;
-    transaction.commit()?;
-    // The second record comes again, so the program must not use the one that it has.
-    let refused = producer.begin()?.send_offsets(&consumer, [(("t", 0), 2)]);
-    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
+    let records = consumer.poll_now()?;
+    copier.copy(&mut producer, &consumer, &records)?;
+    let records = consumer.poll_now()?;
+    assert_eq!(seen(&records), [(0, 4), (0, 6)]);
+    drop(copier.begin(&mut producer, &records)?);
+    for offset in [5, 7] {
+        let refused = consumer.seek(("t", 0), offset);
+        assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
+    }
+    consumer.seek(("t", 0), 4)?;
     assert_eq!(copier.finish(&mut producer, &mut consumer), []);
-    assert_eq!(copier.copied(), [1, 2, 100]);
+    assert_eq!(copier.copied(), [0, 1, 2, 3]);
+    Ok(())
+}
+
+#[test]
+fn an_error_between_a_poll_and_its_transaction_skips_nothing() -> Result<()> {
+    for operation in [Operation::Read, Operation::Sync] {
+        let (disk, clock) = (
+            SimDisk::new(1),
+            annals::Clock::manual(Timestamp::from_millis(0)),
+        );
+        let options = Broker::options().maintenance(Maintenance::Manual);
+        let options = options.clock(clock.clone());
+        Copier::new(options.clone().open_in(disk.root())?, 1, 4)?
+            .broker
+            .close()?;
+        // After a restart, no record is in memory.
+        let broker = options.open_in(disk.root())?;
+        let (source, copies) = (broker.topic("t")?, broker.topic("copies")?);
+        let copier = Copier {
+            broker,
+            source,
+            copies,
+        };
+        let mut consumer = copier.member().transactional(&copier.producer()?).build()?;
+        consumer.poll(NOW)?;
+        // This frees what was read ahead.
+        consumer.seek(("t", 0), 2)?;
+        disk.inject(Fault::new(operation));
+        match operation {
+            Operation::Read => drop(consumer.poll(NOW).unwrap_err()),
+            _ => drop(copier.producer().unwrap_err()),
+        }
+        disk.clear_faults();
+        clock.advance(LONG);
+        copier.broker.maintain();
+        copier.finish(&mut copier.producer()?, &mut consumer);
+        assert_eq!(copier.copied(), [0, 1, 2, 3], "{operation:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_reset_after_a_truncation_settles_no_record() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 1)?;
+    append(&copier.source, 0, [1]);
+    let mut producer = copier.producer()?;
+    let options = copier.member().reset_beyond_end(annals::Reset::Latest);
+    let mut consumer = options.transactional(&producer).build()?;
+    let transaction = copier.begin(&mut producer, &consumer.poll_now()?)?;
+    copier.source.partition(0)?.truncate(1)?;
+    consumer.poll_now()?;
+    drop(transaction);
+    copier.finish(&mut producer, &mut consumer);
+    assert_eq!(copier.copied(), [0]);
+    Ok(())
+}
+
+#[test]
+fn records_whose_failures_abort_each_transaction_become_dead_letters() -> Result<()> {
+    let copier = Copier::new(with_threads(), 1, 4)?;
+    let (source, mut producer) = (copier.source.typed::<u64>(), copier.producer()?);
+    let mut expected = Vec::new();
+    for (batch_len, is_dropped) in [(1, true), (4, true), (4, false)] {
+        let name = format!("{batch_len}-{is_dropped}");
+        let failed = copier.broker.create_topic(&name, TopicOptions::new())?;
+        let options = copier.broker.consumer().group(&name).until_end();
+        let stream = options.transactional(&producer).events(&source)?;
+        let mut stream = stream.retries(2, NOW).dead_letters(&failed);
+        let mut round_count = 0;
+        while !stream.has_ended() {
+            let mut step = || -> Result<()> {
+                let batch = stream.iter().take(batch_len).collect::<Result<Vec<_>>>()?;
+                let mut transaction = producer.begin()?;
+                for delivery in batch {
+                    match *delivery {
+                        1 | 2 if is_dropped => return Ok(()),
+                        1 | 2 => delivery.retry("not now"),
+                        _ => {
+                            transaction.send(&copier.copies, delivery.to_ref())?;
+                            delivery.ack();
+                        }
+                    }
+                }
+                transaction.send_acks(&mut stream)?;
+                transaction.commit()
+            };
+            if let Err(error) = step() {
+                assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
+            }
+            round_count += 1;
+            assert!(round_count < 100, "{name}");
+        }
+        stream.close()?;
+        expected.extend([0, 3]);
+        expected.sort_unstable();
+        assert_eq!(copier.copied(), expected, "{name}");
+        let letters = failed.partition(0)?.read(0).flat_map(Result::unwrap);
+        let letters = BTreeSet::from_iter(letters.map(|it| it.json::<u64>().unwrap()));
+        assert_eq!(letters, BTreeSet::from([1, 2]), "{name}");
+    }
     Ok(())
 }
 
@@ -229,7 +338,7 @@ fn a_poll_of_one_consumer_after_an_abort_skips_nothing_of_another() -> Result<()
 }
 
 #[test]
-fn an_abort_keeps_a_seek_and_an_explicit_commit() -> Result<()> {
+fn an_abort_keeps_a_seek_and_no_commit_passes_its_records() -> Result<()> {
     let copier = Copier::new(manual(), 1, 9)?;
     let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
     let records = consumer.poll_now()?;
@@ -238,9 +347,15 @@ fn an_abort_keeps_a_seek_and_an_explicit_commit() -> Result<()> {
     drop(copier.begin(&mut producer, &consumer.poll_now()?)?);
     let records = consumer.poll_now()?;
     assert_eq!(seen(&records), [(0, 4), (0, 5)]);
-    consumer.commit_through(&records.first().unwrap()).wait()?;
+    // A function for rebalances may do this in the middle of a transaction.
+    for refused in [
+        consumer.commit(),
+        consumer.commit_through(&records.first().unwrap()),
+    ] {
+        assert_eq!(refused.wait().unwrap_err().kind(), ErrorKind::Conflict);
+    }
     producer.begin()?.abort()?;
-    assert_eq!(seen(&consumer.poll_now()?), [(0, 5), (0, 6)]);
+    assert_eq!(seen(&consumer.poll_now()?), [(0, 4), (0, 5)]);
     Ok(())
 }
 
@@ -439,7 +554,7 @@ fn a_seek_does_not_skip_the_records_of_a_commit_that_has_failed_in_the_backgroun
         if is_heard {
             failed.wait().unwrap_err();
         }
-        consumer.seek(("t", 0), 2)?;
+        let _ = consumer.seek(("t", 0), 2);
         copier.finish(&mut producer, &mut consumer);
         assert_eq!(copier.copied(), [0, 1]);
     }
@@ -501,7 +616,7 @@ fn the_abort_of_a_later_transaction_does_not_tell_of_an_unheard_failure() -> Res
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
     let refused = consumer.commit_offsets([(("t", 0), 3)]).wait();
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
-    consumer.seek(("t", 0), 2)?;
+    let _ = consumer.seek(("t", 0), 2);
     assert_eq!(copier.finish(&mut producer, &mut consumer), []);
     assert_eq!(copier.copied(), Vec::from_iter(0..4));
     Ok(())
@@ -592,7 +707,7 @@ fn the_repetition_of_one_consumer_skips_nothing_of_another() -> Result<()> {
 }
 
 #[test]
-fn an_abort_takes_back_a_seek_after_the_positions_and_one_in_a_repetition() -> Result<()> {
+fn an_abort_takes_back_a_seek_after_the_positions() -> Result<()> {
     let copier = Copier::new(manual(), 1, 6)?;
     let (mut producer, mut consumer) = (copier.producer()?, copier.member().build()?);
     let mut transaction = copier.begin(&mut producer, &consumer.poll_now()?)?;
@@ -601,19 +716,6 @@ fn an_abort_takes_back_a_seek_after_the_positions_and_one_in_a_repetition() -> R
     consumer.seek(("t", 0), 3)?;
     drop(transaction);
     assert_eq!(seen(&consumer.poll_now()?), [(0, 0), (0, 1)]);
-
-    for _ in 0..2 {
-        let _aborted = producer.begin()?;
-        consumer.seek(("t", 0), 1)?;
-    }
-    assert_eq!(seen(&consumer.poll_now()?), [(0, 0), (0, 1)]);
-
-    // After the last abort, a seek skips a record that cannot be handled.
-    drop(producer.begin()?);
-    consumer.seek(("t", 0), 1)?;
-    assert_eq!(consumer.position(("t", 0))?, 1);
-    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
-    assert_eq!(copier.copied(), Vec::from_iter(1..6));
     Ok(())
 }
 
@@ -752,6 +854,10 @@ fn a_commit_that_fails_at_any_sync_neither_skips_nor_doubles() -> Result<()> {
         if let (None, Ok(committed)) = (&failure, consumer.committed(("t", 0))) {
             assert_eq!(committed, Some(4.into()), "sync {count}");
         }
+        if failure.is_some() {
+            // Kafka's consumers have to do this.
+            consumer.seek(("t", 0), 2)?;
+        }
         errors.extend(failure.map(|error| error.kind()));
         disk.clear_faults();
         copier.copies.partition(0)?.reopen()?;
@@ -869,7 +975,7 @@ also_connected! {
     an_abort_moves_the_consumer_back,
     an_abort_before_the_first_positions_skips_nothing,
     positions_are_refused_after_an_abort_until_the_next_poll,
-    an_abort_keeps_a_seek_and_an_explicit_commit,
+    an_abort_keeps_a_seek_and_no_commit_passes_its_records,
     a_transaction_cannot_commit_a_poll_after_its_positions,
     a_transaction_cannot_commit_results_of_a_revoked_partition,
 }
