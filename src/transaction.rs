@@ -20,6 +20,7 @@ use crossbeam_channel::Receiver;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 /// A batch is full at this size. Records without a key change their partition after as many bytes.
@@ -212,15 +213,21 @@ impl TransactionalProducer {
                 Err(_) => self.needs_epoch = true,
             }
         }
+        let spread = self.prepare().inspect_err(|_| self.aborts.note_error())?;
+        self.aborts.is_open.store(true, Relaxed);
+        Ok(Transaction::new(self, inputs, spread))
+    }
+
+    /// Makes sure that the epoch is current. Returns a random start for records without a key.
+    fn prepare(&mut self) -> Result<usize> {
         let broker = &self.options.broker;
-        let spread = broker
-            .check()
-            .map(|()| broker.fork_random().usize(..1 << 24))?;
+        broker.check()?;
+        let spread = broker.fork_random().usize(..1 << 24);
         let is_current = broker.transactions().is_current(self.holder())?;
         if self.needs_epoch || !is_current {
             self.renew()?;
         }
-        Ok(Transaction::new(self, inputs, spread))
+        Ok(spread)
     }
 
     /// Gets a new epoch, which aborts what is open.
@@ -361,8 +368,9 @@ impl<'a> Transaction<'a> {
     /// An abort takes back an earlier seek to one of the records that are not committed, but no
     /// other seek.
     ///
-    /// A program that can fail by itself between a poll and [`begin`](TransactionalProducer::begin)
-    /// has to begin first. Otherwise there is no abort that could bring the records back.
+    /// It is best to [`begin`](TransactionalProducer::begin) before the poll. A program that fails
+    /// by itself between the two causes no abort that could bring the records back. And if a poll
+    /// fails outside of a transaction, the records of earlier polls come again with the next one.
     ///
     /// An abort concerns all consumers of the producer. So loops that run side by side each need a
     /// producer of their own.
@@ -401,10 +409,12 @@ impl<'a> Transaction<'a> {
     ///
     /// The stream has to be [`transactional`](ConsumerOptions::transactional). Give each delivery
     /// its outcome first. If the transaction is aborted, the acknowledged records come again, and
-    /// those that have failed keep their count of attempts.
+    /// those that have failed keep their count of attempts. A delivery that is dropped counts as an
+    /// attempt only if no other one has failed with it. So in a batch, name the cause of an abort by
+    /// [`retry`](crate::Delivery::retry) or [`reject`](crate::Delivery::reject).
     ///
     /// This waits until the dead letters of the stream are durable. They are not a part of the
-    /// transaction, so after an abort a record can have two of them.
+    /// transaction, so after an abort and a restart a record can have two of them.
     ///
     #[doc = example!(topic)]
     /// let orders = orders.typed::<u64>();
@@ -652,6 +662,7 @@ impl<'a> Transaction<'a> {
 
 impl Drop for Transaction<'_> {
     fn drop(&mut self) {
+        self.producer.aborts.is_open.store(false, Relaxed);
         // After an error, the next transaction or the broker's timer ends this one.
         let _ = self.discard();
     }

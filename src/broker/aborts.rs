@@ -9,6 +9,7 @@
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
@@ -23,6 +24,9 @@ pub(crate) enum Report {
     AtOnce,
     /// The program may hear of it at any time or never, and may keep the records that it has.
     Later,
+    /// No transaction has failed, but a call between two transactions. A program that polls again
+    /// may have dropped the records that it had, or may have kept them.
+    Outside,
 }
 
 /// The transactions of a producer that were aborted, or could not begin.
@@ -30,6 +34,7 @@ pub(crate) enum Report {
 pub(crate) struct AbortCounts {
     pub(crate) reported_at_once: u64,
     pub(crate) reported_later: u64,
+    pub(crate) errors_outside: u64,
     /// This time only orders aborts and polls, which a manual clock could not do.
     pub(crate) last_at: Option<Instant>,
 }
@@ -37,6 +42,8 @@ pub(crate) struct AbortCounts {
 /// The aborts of one producer and of its successors.
 pub(crate) struct Aborts {
     pub(crate) id: Arc<str>,
+    /// The program has a transaction of this producer in its hands.
+    pub(crate) is_open: AtomicBool,
     counts: Mutex<AbortCounts>,
     /// The lock comes before that of any `counts`.
     lineage: Arc<Mutex<Lineage>>,
@@ -66,6 +73,11 @@ impl Aborts {
         self.note_up_to(None, Report::Later);
     }
 
+    /// Counts a failed call between two transactions, for all producers of the id.
+    pub(crate) fn note_error(&self) {
+        self.note_up_to(None, Report::Outside);
+    }
+
     fn note_up_to(&self, last: Option<&Self>, report: Report) {
         let mut lineage = self.lineage.lock();
         lineage.last_abort_at = Some(Instant::now());
@@ -75,6 +87,7 @@ impl Aborts {
             match report {
                 Report::AtOnce => counts.reported_at_once += 1,
                 Report::Later => counts.reported_later += 1,
+                Report::Outside => counts.errors_outside += 1,
             }
             if last.is_some_and(|last| std::ptr::eq(last, &*producer)) {
                 break;
@@ -90,7 +103,7 @@ pub(crate) struct AbortsById(Mutex<HashMap<Arc<str>, Arc<Mutex<Lineage>>>>);
 impl AbortsById {
     /// Notes that a producer with this id could not be built.
     pub(crate) fn note_failed_start(&self, id: &Arc<str>) {
-        self.begin(id).note(Report::Later);
+        self.begin(id).note_error();
     }
 
     /// The aborts of a new producer.
@@ -103,6 +116,7 @@ impl AbortsById {
         let mut lineage = shared.lock();
         let aborts = Arc::new(Aborts {
             id: id.clone(),
+            is_open: AtomicBool::new(false),
             counts: Mutex::new(AbortCounts {
                 last_at: lineage.last_abort_at,
                 ..AbortCounts::default()

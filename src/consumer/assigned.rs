@@ -399,6 +399,7 @@ impl Assigned {
                     self.seek(start)?;
                     if self.position < from_offset {
                         self.keep_unsettled(earlier);
+                        self.unfinished.forget_from(self.position);
                     }
                     self.announce_reset(options, from_offset, &error);
                     if reset == Reset::Latest && options.commits_start() {

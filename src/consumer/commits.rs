@@ -243,8 +243,17 @@ impl Consumer {
     fn begin_commit(
         &self,
         kind: CommitKind,
-        offsets: Vec<(TopicPartition, CommittedOffset)>,
+        mut offsets: Vec<(TopicPartition, CommittedOffset)>,
     ) -> Result<Accepted> {
+        if kind == CommitKind::Start {
+            // A reset can move the start past records whose transaction may still be aborted.
+            for (partition, start) in &mut offsets {
+                let first = self.partitions[self.find(partition)?]
+                    .progress
+                    .first_unsettled();
+                start.offset = start.offset.min(first.unwrap_or(u64::MAX));
+            }
+        }
         let (commit, records) = self.build_commit(kind, offsets)?;
         if commit.entries.is_empty() {
             return Ok(Accepted::Applied(Ok(Receipt::done(Ok(())))));

@@ -17,6 +17,7 @@
 //! dropped its records.
 
 use super::assigned::{Assigned, Sleeper};
+use super::unfinished::Failed;
 use super::{Consumer, StartAt};
 use crate::broker::{AbortCounts, Aborts, Report};
 use crate::coordinator::{Commit, CommitKind, CommittedOffset};
@@ -27,6 +28,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Wake, Waker};
 use std::time::Instant;
 
@@ -105,7 +107,7 @@ impl Progress {
     }
 
     /// The first record that the program has got, and that is not settled.
-    fn first_unsettled(&self) -> Option<u64> {
+    pub(super) fn first_unsettled(&self) -> Option<u64> {
         let settled = self.settled();
         let polled = self.polled.iter().find(|offsets| offsets.end > settled);
         let delivered = self.delivered.range(settled..).next().copied();
@@ -162,6 +164,8 @@ struct LinkState {
     /// The program has got records that no transaction covers, and has heard of no abort since. So
     /// it may still put their results into a transaction.
     may_hold_records: bool,
+    /// See [`Report::Outside`]. The next poll acts on it.
+    has_error_outside: bool,
     /// Each transaction gets this error until the consumer has gone back.
     refusal: Option<Error>,
 }
@@ -185,6 +189,9 @@ impl Link {
             }
             if counts.reported_later > known.reported_later {
                 state.note_abort(Report::Later);
+            }
+            if counts.errors_outside > known.errors_outside {
+                state.note_abort(Report::Outside);
             }
         }
         state
@@ -254,16 +261,19 @@ impl Consumer {
         }
     }
 
-    /// Notes that a poll returns an error. The program may drop the records of earlier polls then,
-    /// or may keep them.
+    /// Notes that a poll returns an error. Inside of a transaction that means nothing, because a
+    /// program that drops its records also aborts.
     #[cold]
     pub(super) fn note_failed_poll(&self) {
         // In a forked child, nobody would release the lock.
-        if self.options.broker.check_process().is_ok() {
-            let mut state = self.link.lock();
-            if state.producer.is_some() && state.may_hold_records {
-                state.note_abort(Report::Later);
-            }
+        if self.options.broker.check_process().is_err() {
+            return;
+        }
+        let mut state = self.link.lock();
+        match &state.producer {
+            _ if state.is_transaction_open() => {}
+            Some((aborts, _)) => aborts.note_error(),
+            None => state.has_error_outside |= state.may_hold_records,
         }
     }
 
@@ -283,7 +293,14 @@ impl Consumer {
     /// Goes back if a transaction was aborted. Each poll does this first.
     pub(super) fn follow_transactions(&mut self) -> Result<()> {
         let mut state = self.link.lock();
-        let is_aborted = std::mem::take(&mut state.is_aborted);
+        // A consumer without a producer may never get one.
+        let has_error = state.producer.is_some() && std::mem::take(&mut state.has_error_outside);
+        let is_aborted =
+            std::mem::take(&mut state.is_aborted) || has_error && state.may_hold_records;
+        // A dropped delivery is to blame for the abort only if nothing else has failed.
+        let has_failures = |it: &Assigned| it.unfinished.has_failures();
+        let may_blame = is_aborted && !has_error && !self.partitions.iter().any(has_failures);
+        let mut dropped = Vec::new();
         if is_aborted {
             state.first_poll_at = None;
             // The program may still have records from a poll beside a failing `commit_async`. They
@@ -313,7 +330,7 @@ impl Consumer {
                 progress.last_poll = sent.map(|sent| (state.poll_count, sent..sent));
                 progress.delivered.clear();
                 progress.polled.clear();
-                from.into_iter().for_each(|from| assigned.rewind(from));
+                dropped.extend(from.into_iter().flat_map(|from| assigned.rewind(from)));
             }
             if let Some(offset) = assigned.progress.awaited {
                 assigned.unfinished.rewind();
@@ -333,6 +350,18 @@ impl Consumer {
                 }
             }
         }
+        match (&dropped[..], may_blame) {
+            ([only], true) => {
+                let index = self.find(only.record.topic_partition())?;
+                self.partitions[index].unfinished.remember(only);
+            }
+            ([_, _, ..], true) => tracing::warn!(
+                count = dropped.len(),
+                "an abort has dropped several deliveries, so none uses up its retries: call `retry` \
+                 or `reject` for the one that has failed"
+            ),
+            _ => {}
+        }
         result
     }
 
@@ -350,31 +379,36 @@ impl Consumer {
         start: StartAt,
     ) -> Result<bool> {
         let assigned = &mut self.partitions[index];
-        let (earlier, old_position) = (assigned.progress.clone(), assigned.position);
+        let (mut earlier, old_position) = (assigned.progress.clone(), assigned.position);
         assigned.seek(start)?;
         if !self.options.can_join_transactions() {
             return Ok(true);
         }
-        let (position, is_aborted) = (assigned.position, self.link.lock().is_aborted);
-        let outcome =
-            if earlier.is_in_doubt() && (earlier.settled()..=old_position).contains(&position) {
-                // To go back could double the results, and to stay could lose them.
-                Ok(false)
-            } else if let Some(first) = earlier.first_unsettled()
-                && is_aborted
-                && (first + 1..=earlier.results_end()).contains(&position)
-            {
-                Err(error!(
-                    Conflict,
-                    "the results of {} from offset {first} on were aborted, and a seek to offset \
+        let (position, state) = (assigned.position, self.link.lock());
+        let passed = earlier.first_unsettled().filter(|first| *first < position);
+        let goes_back = state.is_aborted || state.has_error_outside && state.may_hold_records;
+        if passed.is_some() && state.is_transaction_open() {
+            // The transaction has their results, so its abort has to bring these records back.
+            earlier.held_end = earlier.held_end.max(position);
+        }
+        drop(state);
+        let outcome = if earlier.is_in_doubt()
+            && (earlier.settled()..=old_position).contains(&position)
+        {
+            // To go back could double the results, and to stay could lose them.
+            Ok(false)
+        } else if let (Some(first), true) = (passed, goes_back) {
+            Err(error!(
+                Conflict,
+                "the results of {} from offset {first} on are not committed, and a seek to offset \
                  {position} would lose them: poll again, and leave a record that cannot be handled \
                  out of the next transaction",
-                    assigned.partition
-                ))
-            } else {
-                assigned.keep_unsettled(earlier);
-                return Ok(true);
-            };
+                assigned.partition
+            ))
+        } else {
+            assigned.keep_unsettled(earlier);
+            return Ok(true);
+        };
         let restored = assigned.seek(StartAt::Offset(old_position));
         assigned.progress = earlier;
         restored.and(outcome)
@@ -420,10 +454,12 @@ impl Consumer {
 }
 
 impl Assigned {
-    fn rewind(&mut self, offset: u64) {
+    /// Returns the deliveries that were dropped.
+    fn rewind(&mut self, offset: u64) -> Vec<Failed> {
         let offset = offset.min(self.finished_end());
-        self.unfinished.rewind();
+        let dropped = self.unfinished.rewind();
         self.put_back(offset);
+        dropped
     }
 
     /// Follows a seek, which has replaced the `earlier` progress.
@@ -579,9 +615,20 @@ fn positions(consumer: &Consumer) -> Result<Vec<(TopicPartition, CommittedOffset
 }
 
 impl LinkState {
+    fn is_transaction_open(&self) -> bool {
+        let producer = self.producer.as_ref();
+        producer.is_some_and(|(aborts, _)| aborts.is_open.load(Relaxed))
+    }
+
     fn note_abort(&mut self, report: Report) {
-        self.is_aborted = true;
-        self.may_hold_records &= report == Report::Later;
+        match report {
+            Report::AtOnce => {
+                self.is_aborted = true;
+                self.may_hold_records = false;
+            }
+            Report::Later => self.is_aborted = true,
+            Report::Outside => self.has_error_outside = true,
+        }
     }
 
     /// Watches the aborts of this producer from now on, and catches up with the earlier ones.
@@ -598,11 +645,12 @@ impl LinkState {
             _ => {}
         }
         let counts = aborts.counts();
-        self.producer = Some((aborts.clone(), counts));
+        let is_first = self.producer.replace((aborts.clone(), counts)).is_none();
         // A consumer that is going to go back has missed nothing.
         let has_missed_abort = !self.is_aborted
             && (self.first_poll_at.zip(counts.last_at)).is_some_and(|(poll, abort)| poll <= abort);
-        if has_missed_abort && has_uncovered(consumer) {
+        let has_missed_error = is_first && std::mem::take(&mut self.has_error_outside);
+        if (has_missed_abort || has_missed_error) && has_uncovered(consumer) {
             self.note_abort(Report::Later);
         }
         Ok(())

@@ -400,6 +400,15 @@ impl<T> RecordStream<T> {
     }
 
     fn poll_round(&mut self, waker: &Waker) -> Round<T> {
+        let round = self.find_item(waker);
+        if matches!(round, Round::Item(Some(Err(_)))) && self.consumer().options.is_transactional()
+        {
+            self.consumer().note_failed_poll();
+        }
+        round
+    }
+
+    fn find_item(&mut self, waker: &Waker) -> Round<T> {
         match self.dispatcher.poll_next(waker) {
             Poll::Pending => Round::Pending,
             Poll::Ready(Err(error)) => Round::Item(Some(Err(error))),
@@ -431,11 +440,13 @@ impl<T> RecordStream<T> {
         let unfinished = self.unfinished_of(&record);
         match unfinished.and_then(|it| it.earlier(record.offset()).cloned()) {
             None => return Some(claim),
-            // An abort is the usual reason for that. The program need not hear of it again.
+            // The program has left its loop with an error, and need not hear of that again.
             Some(Earlier::Failed {
                 failure: Failure::Dropped,
                 ..
-            }) if !has_topic => return Some(claim),
+            }) if !has_topic => {
+                claim.fail(Failure::Retry(Failure::Dropped.reason().into()));
+            }
             Some(Earlier::Failed { failure, .. }) => claim.fail(failure),
             Some(Earlier::SetAside) => claim.ack(),
         }

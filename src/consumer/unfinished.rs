@@ -153,22 +153,42 @@ impl Unfinished {
         (first.key().0 <= now).then(|| first.remove())
     }
 
+    /// Whether the program has retried or rejected one of the records.
+    pub(super) fn has_failures(&self) -> bool {
+        self.declined().next().is_some() || !self.delayed.is_empty()
+    }
+
     /// Forgets the unfinished records, because they come again, but not how they have failed.
-    pub(super) fn rewind(&mut self) {
-        let mut failed = self.take_failed();
-        // A program that leaves its loop at one record also drops those that it had not begun.
+    ///
+    /// Returns those that were dropped, and does not count that. A program that leaves its loop at
+    /// one record also drops all others that it has.
+    pub(super) fn rewind(&mut self) -> Vec<Failed> {
         let is_dropped = |it: &Failed| matches!(it.failure, Failure::Dropped);
-        let dropped = failed.iter().filter(|it| is_dropped(it));
-        let first_dropped = dropped.map(|it| it.record.offset()).min();
-        failed.retain(|it| !is_dropped(it) || Some(it.record.offset()) == first_dropped);
+        let (dropped, declined): (_, Vec<_>) = self.take_failed().into_iter().partition(is_dropped);
         let mut rewound = Self::default();
         rewound.earlier = std::mem::take(&mut self.earlier);
-        for failed in failed.iter().chain(self.failed()) {
-            let (attempt, failure) = (failed.attempt, failed.failure.clone());
-            let earlier = Earlier::Failed { attempt, failure };
-            rewound.earlier.insert(failed.record.offset(), earlier);
+        // They hold back the position until they are durable.
+        rewound.dead_letters = std::mem::take(&mut self.dead_letters);
+        for (failed, _) in &rewound.dead_letters {
+            let offset = failed.record.offset();
+            rewound.earlier.insert(offset, Earlier::SetAside);
+        }
+        for failed in declined.iter().chain(self.failed()) {
+            rewound.remember(failed);
         }
         *self = rewound;
+        dropped
+    }
+
+    pub(super) fn remember(&mut self, failed: &Failed) {
+        let (attempt, failure) = (failed.attempt, failed.failure.clone());
+        let earlier = Earlier::Failed { attempt, failure };
+        self.earlier.insert(failed.record.offset(), earlier);
+    }
+
+    /// Forgets what has become of the records from `offset` on, because others may replace them.
+    pub(super) fn forget_from(&mut self, offset: u64) {
+        self.earlier.split_off(&offset);
     }
 
     pub(super) fn earlier(&self, offset: u64) -> Option<&Earlier> {

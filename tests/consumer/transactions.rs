@@ -176,7 +176,7 @@ fn a_seek_does_not_pass_the_records_of_an_aborted_transaction() -> Result<()> {
     let records = consumer.poll_now()?;
     assert_eq!(seen(&records), [(0, 4), (0, 6)]);
     drop(copier.begin(&mut producer, &records)?);
-    for offset in [5, 7] {
+    for offset in [5, 7, 8] {
         let refused = consumer.seek(("t", 0), offset);
         assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
     }
@@ -225,6 +225,85 @@ fn an_error_between_a_poll_and_its_transaction_skips_nothing() -> Result<()> {
 }
 
 #[test]
+fn an_abort_takes_back_a_seek_past_the_results_in_its_transaction() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 4)?;
+    let mut producer = copier.producer()?;
+    let mut consumer = copier.member().transactional(&producer).build()?;
+    let transaction = copier.begin(&mut producer, &consumer.poll_now()?)?;
+    consumer.seek(("t", 0), 3)?;
+    drop(transaction);
+    assert_eq!(seen(&consumer.poll_now()?), [(0, 0), (0, 1)]);
+    Ok(())
+}
+
+#[test]
+fn an_error_of_a_stream_before_its_transaction_skips_nothing() -> Result<()> {
+    let copier = Copier::new(with_threads(), 1, 2)?;
+    let records = [Record::new("no number"), Record::new("2")];
+    copier.source.partition(0)?.append(records).wait()?;
+    let mut producer = copier.producer()?;
+    let options = copier.member().transactional(&producer).until_end();
+    let mut stream = options.events(&copier.source.typed::<u64>())?;
+    for _ in 0..5 {
+        let mut copy = || -> Result<()> {
+            let mut numbers = Vec::new();
+            for delivery in stream.iter() {
+                let delivery = delivery?;
+                numbers.push(delivery.to_string());
+                delivery.ack();
+            }
+            let mut transaction = producer.begin()?;
+            for number in &numbers {
+                transaction.send(&copier.copies, Record::new(number))?;
+            }
+            transaction.send_acks(&mut stream)?;
+            transaction.commit()
+        };
+        let _ = copy();
+    }
+    assert_eq!(copier.copied(), [0, 1, 2]);
+    Ok(())
+}
+
+#[test]
+fn a_producer_that_cannot_begin_makes_no_dead_letters() -> Result<()> {
+    let copier = Copier::new(with_threads(), 1, 1)?;
+    let failed = copier.broker.create_topic("failed", TopicOptions::new())?;
+    let mut fenced = copier.producer()?;
+    let stream = copier.member().transactional(&fenced).stream()?;
+    let mut stream = stream.retries(1, NOW).dead_letters(&failed);
+    let _successor = copier.producer()?;
+    for _ in 0..5 {
+        let delivery = stream.poll(LONG)?.unwrap();
+        assert_eq!(delivery.attempt(), 1);
+        assert_eq!(fenced.begin().unwrap_err().kind(), ErrorKind::Fenced);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_stream_does_not_skip_a_new_record_at_the_offset_of_a_skipped_one() -> Result<()> {
+    let copier = Copier::new(with_threads(), 1, 1)?;
+    let log = copier.source.partition(0)?;
+    log.append([Record::new("no number")]).wait()?;
+    let mut producer = copier.producer()?;
+    let options = copier.member().reset_beyond_end(annals::Reset::Latest);
+    let options = options.transactional(&producer);
+    let mut stream = options.events(&copier.source.typed::<u64>())?;
+    let mut transaction = producer.begin()?;
+    stream.poll(LONG)?.unwrap().ack();
+    transaction.send_acks(&mut stream)?;
+    transaction.commit()?;
+    stream.poll(LONG).unwrap_err();
+    assert!(stream.poll(NOW)?.is_none());
+    log.truncate(1)?;
+    assert!(stream.poll(NOW)?.is_none());
+    append(&copier.source, 0, [1, 2]);
+    assert_eq!(*stream.poll(LONG)?.unwrap(), 1);
+    Ok(())
+}
+
+#[test]
 fn a_reset_after_a_truncation_settles_no_record() -> Result<()> {
     let copier = Copier::new(manual(), 1, 1)?;
     append(&copier.source, 0, [1]);
@@ -235,6 +314,8 @@ fn a_reset_after_a_truncation_settles_no_record() -> Result<()> {
     copier.source.partition(0)?.truncate(1)?;
     consumer.poll_now()?;
     drop(transaction);
+    let committed = consumer.committed(("t", 0))?;
+    assert!(committed.is_none_or(|it| it.offset == 0));
     copier.finish(&mut producer, &mut consumer);
     assert_eq!(copier.copied(), [0]);
     Ok(())
@@ -258,7 +339,12 @@ fn records_whose_failures_abort_each_transaction_become_dead_letters() -> Result
                 let mut transaction = producer.begin()?;
                 for delivery in batch {
                     match *delivery {
-                        1 | 2 if is_dropped => return Ok(()),
+                        1 | 2 if batch_len == 1 => return Ok(()),
+                        // The rest of the batch is dropped, and is not to blame.
+                        1 | 2 if is_dropped => {
+                            delivery.retry("not now");
+                            return Ok(());
+                        }
                         1 | 2 => delivery.retry("not now"),
                         _ => {
                             transaction.send(&copier.copies, delivery.to_ref())?;
