@@ -40,7 +40,7 @@ impl TransactionLog {
 
     /// Opens the log, and gives the coordinator what it has.
     pub(super) fn open(partition: Partition, groups: &Groups, monitor: &Monitor) -> Result<Self> {
-        reopen_if_failed(&partition)?;
+        partition.reopen_if_failed()?;
         let end = partition.all_appended();
         let mut checksum = KeyedChecksum::default();
         let (mut transactions, is_damaged) = read(&partition, &mut checksum)?;
@@ -75,7 +75,7 @@ impl TransactionLog {
     pub(super) fn store(&mut self, groups: &Groups, id: &str) -> Result<Option<Receipt>> {
         let partition = &self.partition;
         self.unstored.extend(groups.take_changed_transactions());
-        reopen_if_failed(partition)?;
+        partition.reopen_if_failed()?;
         // Read first, so that the next call notices a loss that comes from now on.
         let now_appended = partition.all_appended();
         if partition.has_lost(&self.end) {
@@ -100,14 +100,6 @@ impl TransactionLog {
         let last = self.unsynced.get(id);
         Ok(last.map(|record| partition.receipt(Durability::Durable, *record)))
     }
-}
-
-/// The log is internal, so the user cannot be expected to reopen it.
-fn reopen_if_failed(partition: &Partition) -> Result<()> {
-    if partition.has_failed() {
-        partition.reopen()?;
-    }
-    Ok(())
 }
 
 /// Syncs the log unless another process writes it, and reads the last state of each id.

@@ -145,10 +145,7 @@ impl OffsetLog {
         let Some(partition) = open()? else {
             return Ok(());
         };
-        if partition.has_failed() {
-            // Users cannot reopen this partition, because they do not see it.
-            partition.reopen()?;
-        }
+        partition.reopen_if_failed()?;
         // Take the end first, because reading syncs the records behind it.
         let end = Appended {
             next_offset: partition.durable_offset(),
@@ -387,10 +384,7 @@ impl OffsetLog {
             .lock()
             .as_ref()
             .map(|(partition, _)| partition.clone());
-        if let Some(partition) = partition.filter(Partition::has_failed) {
-            // Users cannot reopen this partition, because they do not see it.
-            partition.reopen()?;
-        }
+        partition.iter().try_for_each(Partition::reopen_if_failed)?;
         let mut log = self.log.lock();
         let Some((partition, end)) = &mut *log else {
             return Ok(None);

@@ -1255,6 +1255,15 @@ impl Partition {
         self.monitor().refuses_writes()
     }
 
+    /// Reopens an internal log after a failed write, because the user cannot be expected to. A
+    /// cluster recovers its replicas by itself.
+    pub(crate) fn reopen_if_failed(&self) -> Result<()> {
+        if self.has_failed() && !self.is_replicated() {
+            self.reopen()?;
+        }
+        Ok(())
+    }
+
     /// Whether the partition was closed, or deleted with its topic.
     #[inline]
     pub(crate) fn is_closed(&self) -> bool {

@@ -78,10 +78,7 @@ impl Changelog {
         log: Partition,
         migrations: &Migrations<'_, S>,
     ) -> Result<Restored<S>> {
-        if log.has_failed() && !log.is_replicated() {
-            // The log is internal, so the user cannot be expected to reopen it.
-            log.reopen()?;
-        }
+        log.reopen_if_failed()?;
         Partition::confirm_offsets([&log])?;
         let end = log.known_offsets().end;
         match Self::restore_before(log.clone(), end, migrations) {

@@ -677,10 +677,7 @@ fn write(topics: &dyn Topics, mut batch: Batch, end: u64) -> Result<u64> {
         let sealed = log.seal_batch(&mut batch, Compression::None)?;
         log.append_sealed(sealed, Durability::Durable, Condition::EndsAt(end))
     } else {
-        if log.has_failed() {
-            // The log is internal, so the user cannot be expected to reopen it.
-            log.reopen()?;
-        }
+        log.reopen_if_failed()?;
         log.append_batch(&mut batch)
     };
     Ok(stored.wait()?.next_offset())
