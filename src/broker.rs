@@ -59,7 +59,7 @@ use crate::settings::{Compaction, TopicDefinition, TopicOptions};
 
 use crate::schedule::{self, Maintenance, Schedule, Work};
 use crate::topic::name::NewNames;
-use crate::topic::{PartitionSource, Topic, UNNAMED, check_name, deletion};
+use crate::topic::{PartitionSource, Removal, Topic, UNNAMED, check_name, deletion};
 use crate::topology::Topology;
 use crate::wait::Watermark;
 use crate::{Cause, Error, ErrorKind, Result};
@@ -281,7 +281,7 @@ impl BrokerOptions {
         let has_transactions = names.iter().any(|name| name == TRANSACTIONS_TOPIC);
         for name in names {
             if name.starts_with(UNNAMED) {
-                failures.extend(directory.remove_directory(&name).err());
+                failures.extend(deletion::remove_unnamed(&*directory, &name, usize::MAX).err());
             } else if let Some(topic) = deletion::noted_topic(&name) {
                 failures.extend(deletion::finish(&*directory, topic).err());
             }
@@ -468,7 +468,10 @@ struct Inner {
     groups: Arc<Groups>,
     sweep: Arc<Sweep>,
     transactions: Arc<LocalTransactions>,
-    aborts: Arc<AbortsById>,
+    aborts: AbortsById,
+    /// See [`Broker::server_stats`].
+    #[cfg(feature = "kafka")]
+    server_stats: OnceLock<Arc<dyn std::any::Any + Send + Sync>>,
     topology: Topology,
     /// 1 when the broker is closed. Changed under the lock of `topics`.
     closed: Watermark,
@@ -495,7 +498,9 @@ impl Inner {
             backend: OnceLock::new(),
             viewed_cluster: OnceLock::new(),
             topics: Mutex::default(),
-            aborts: Arc::default(),
+            aborts: AbortsById::default(),
+            #[cfg(feature = "kafka")]
+            server_stats: OnceLock::new(),
             topology: Topology::default(),
             released: Condvar::new(),
             topics_left: AtomicUsize::new(0),
@@ -887,7 +892,7 @@ impl Broker {
     }
 
     fn delete_locally(&self, name: &str) -> Result<()> {
-        let topic_id = self.remove_topic(name)?;
+        let topic_id = self.remove_topic(name, Removal::AtOnce)?;
         let forgotten = self
             .loaded_groups()
             .and_then(|groups| groups.forget_topic(name, topic_id));
@@ -897,7 +902,7 @@ impl Broker {
     }
 
     /// Deletes a topic, but not what groups have committed for it. Returns its id.
-    fn remove_topic(&self, name: &str) -> Result<u128> {
+    fn remove_topic(&self, name: &str, removal: Removal) -> Result<u128> {
         self.check_writable()?;
         let mut topics = self.lock_topics_for(name)?;
         let found = match self.find_locked(name, &mut topics) {
@@ -921,7 +926,7 @@ impl Broker {
         let reservation = self.reserve(name, topics);
         // Members of groups lose the partitions first, so that they get no errors from them.
         let members = self.update_groups_silently();
-        let deleted = topic.delete(&*self.inner.directory);
+        let deleted = topic.delete(&*self.inner.directory, removal);
         drop(reservation);
         // The members are woken only now, because a waker may need the reserved name.
         members.deliver();
@@ -1151,7 +1156,7 @@ impl Broker {
         self.backend().transactions()
     }
 
-    pub(crate) fn aborts(&self) -> &Arc<AbortsById> {
+    pub(crate) fn aborts(&self) -> &AbortsById {
         &self.inner.aborts
     }
 
@@ -1195,6 +1200,19 @@ impl Broker {
     pub(crate) fn coordinator_epoch(&self) -> Option<u32> {
         let leaders = self.leaders().ok()?;
         (leaders.coordinator()? == leaders.this_broker).then_some(leaders.controller_epoch)
+    }
+
+    /// Where the Kafka servers of this broker keep their figures, so that its metrics find them.
+    /// The type is unknown here, because the server is above the broker.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn server_stats(&self) -> &OnceLock<Arc<dyn std::any::Any + Send + Sync>> {
+        &self.inner.server_stats
+    }
+
+    /// Whether a topic was opened or created since the start. This does not look at the disk.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn is_topic_open(&self, name: &str) -> Result<bool> {
+        Ok(matches!(self.lock_topics()?.get(name), Some(Some(_))))
     }
 
     /// As [`Backend::advertise`].

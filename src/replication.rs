@@ -169,6 +169,19 @@ pub(crate) enum Command {
     },
     /// Deletes a topic.
     DeleteTopic { name: Arc<str>, topic_id: u128 },
+    /// Creates the directories of a few partitions that a topic is about to get.
+    ///
+    /// The catalog applies one command at a time. So the disk work for a large topic is split into
+    /// these steps, between which other commands get their turn. A step changes no state, and the
+    /// next start cleans up if the topic does not come.
+    PreparePartitions {
+        name: Arc<str>,
+        topic_id: u128,
+        numbers: Range<u32>,
+    },
+    /// Removes the directories of a few partitions of a large topic that was deleted, or that was
+    /// prepared in vain.
+    RemovePartitions { topic_id: u128 },
     /// Changes the groups.
     ///
     /// A command that comes from a timer of the catalog's leader has that leader's epoch, and is

@@ -42,6 +42,17 @@ use std::sync::{Arc, OnceLock, Weak};
 /// Directories whose names begin like this belong to no topic. A broker removes them when it is
 /// opened.
 pub(crate) const UNNAMED: &str = "~topic-";
+
+/// A cluster creates or removes the directories of so many partitions in one step.
+pub(crate) const STEP_PARTITIONS: u32 = 100;
+
+/// When the files of a deleted topic are removed.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Removal {
+    AtOnce,
+    /// A topic with more than [`STEP_PARTITIONS`] only loses its name, and the caller removes it.
+    InSteps,
+}
 /// The file with id and settings.
 const FILE: &str = "topic";
 const NEW_FILE: &str = "topic-new";
@@ -164,6 +175,24 @@ impl Topic {
                 .sync()
                 .and_then(|()| parent.remove_directory(&unnamed));
         })
+    }
+
+    /// Creates directories of partitions for a topic that is about to be created with this id.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn prepare(parent: &dyn Directory, id: u128, numbers: Range<u32>) -> Result<()> {
+        let directory = parent.create_directory(&unnamed(id))?;
+        create_partitions(&*directory, numbers)?;
+        // Otherwise the creation of the topic would wait for the sync of all steps.
+        directory.sync()
+    }
+
+    /// Creates directories for partitions that are about to be added.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn prepare_partitions(&self, numbers: Range<u32>) -> Result<()> {
+        // An empty directory must not hide that an existing partition has lost its files.
+        let new = numbers.start.max(self.partition_count())..numbers.end;
+        create_partitions(&*self.inner.directory, new)?;
+        self.inner.directory.sync()
     }
 
     /// Opens a topic.
@@ -602,7 +631,7 @@ impl Topic {
 
     /// Deletes the topic. Its handles fail from then on. The caller has to wake the readers that
     /// wait for its partitions.
-    pub(crate) fn delete(&self, parent: &dyn Directory) -> Result<()> {
+    pub(crate) fn delete(&self, parent: &dyn Directory, removal: Removal) -> Result<()> {
         let deleted = error!(NotFound, "topic {} was deleted", self.inner.name);
         let logs = self.leave(deleted.because(Reason::UnknownTopicOrPartition));
         // Measured first, because an abandoned log may not find its last files.
@@ -617,6 +646,11 @@ impl Topic {
         } = &*self.inner;
         deletion::begin(parent, name, &**directory)?;
         let synced = directory.sync();
+        if synced.is_ok() && removal == Removal::InSteps && self.partition_count() > STEP_PARTITIONS
+        {
+            // A mount point cannot be renamed, and is emptied at once.
+            let _ = parent.rename(name, &unnamed(self.id()));
+        }
         if let Err(error) = synced.clone().and_then(|()| deletion::finish(parent, name)) {
             // The next start removes the files.
             self.inner
@@ -768,8 +802,15 @@ pub(crate) fn write_file(directory: &dyn Directory, text: &str) -> Result<()> {
     directory.rename(NEW_FILE, FILE)
 }
 
-fn create_partitions(directory: &dyn Directory, mut numbers: Range<u32>) -> Result<()> {
-    numbers.try_for_each(|number| directory.create_directory(&number.to_string()).map(drop))
+fn create_partitions(directory: &dyn Directory, numbers: Range<u32>) -> Result<()> {
+    // So many may have been prepared, and one listing is faster than trying each of them.
+    let mut prepared = std::collections::HashSet::new();
+    if numbers.len() > STEP_PARTITIONS as usize {
+        prepared.extend(directory.names()?);
+    }
+    let names = numbers.map(|number| number.to_string());
+    let mut missing = names.filter(|name| !prepared.contains(name));
+    missing.try_for_each(|name| directory.create_directory(&name).map(drop))
 }
 
 /// The directory of this name, if there is one that is empty once a deleted topic is removed.
@@ -806,7 +847,7 @@ pub(crate) fn erase_from_journal(shared: &Shared, name: &str, id: Option<u128>) 
 }
 
 /// The name of a directory that belongs to no topic, for example before the topic is complete.
-fn unnamed(id: u128) -> String {
+pub(crate) fn unnamed(id: u128) -> String {
     format!("{UNNAMED}{id:032x}")
 }
 

@@ -124,10 +124,12 @@ pub(crate) struct Leaders {
     pub(crate) this_broker: u32,
     /// This broker was removed from its cluster, so all else here is outdated.
     pub(crate) is_removed: bool,
+    /// Some brokers run a version that knows neither access control lists nor shares of users.
+    pub(crate) has_old_servers: bool,
     /// The numbers of all brokers, in sorted order.
     pub(crate) brokers: Vec<u32>,
-    /// By number: the `host:port` of each broker that serves Kafka's clients. Empty if the broker
-    /// works alone.
+    /// By number: the addresses of each broker that serves Kafka's clients, in the form of
+    /// `kafka/listener.rs`. Empty if the broker works alone.
     pub(crate) client_addresses: BTreeMap<u32, String>,
     /// By number: the rack of each broker that has one.
     pub(crate) racks: BTreeMap<u32, String>,

@@ -6,7 +6,11 @@ use crate::log::{Log, shared::SpaceAdvice};
 
 #[cfg(feature = "cluster")]
 use crate::replication::{Replication, diverged};
+#[cfg(feature = "cluster")]
+use crate::topic::{STEP_PARTITIONS, unnamed};
 use std::fmt;
+#[cfg(feature = "cluster")]
+use std::ops::Range;
 
 /// The directory in which a broker of a cluster stores its shards. No topic can have this name.
 pub(crate) const CLUSTER_DIRECTORY: &str = "~cluster";
@@ -264,8 +268,27 @@ impl Broker {
         Ok(())
     }
 
-    pub(crate) fn apply_deletion(&self, name: &str, id: u128) -> Result<()> {
+    pub(crate) fn apply_deletion(&self, name: &str, id: u128, removal: Removal) -> Result<()> {
         let topic = unless(ErrorKind::NotFound, self.topic(name))?.filter(|topic| topic.id() == id);
-        topic.map_or(Ok(()), |_| self.remove_topic(name).map(drop))
+        topic.map_or(Ok(()), |_| self.remove_topic(name, removal).map(drop))
+    }
+
+    /// Creates directories for partitions that a topic is about to get.
+    pub(crate) fn prepare_partitions(&self, name: &str, id: u128, numbers: Range<u32>) {
+        let prepare = || match unless(ErrorKind::NotFound, self.topic(name))? {
+            Some(topic) if topic.id() == id => topic.prepare_partitions(numbers),
+            Some(_) => Ok(()),
+            None => Topic::prepare(&*self.inner.directory, id, numbers),
+        };
+        // The change of the topic creates what is missing, and reports what is wrong.
+        let _ = prepare();
+    }
+
+    /// Removes some directories of a topic that was deleted in steps, or was never created.
+    pub(crate) fn remove_partitions(&self, id: u128) {
+        let (name, count) = (unnamed(id), STEP_PARTITIONS as usize);
+        if let Err(error) = deletion::remove_unnamed(&*self.inner.directory, &name, count) {
+            self.monitor().failed_once(Activity::Deletion, &error);
+        }
     }
 }

@@ -7,7 +7,8 @@ use crate::cluster::node::Node;
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::replicas::poisoned;
 use crate::cluster::types::{
-    FIRST_SEQUENCE_LEVEL, PROCESSES_LEVEL, TRANSACTION_START_LEVEL, ensure_reached,
+    FIRST_SEQUENCE_LEVEL, PROCESSES_LEVEL, TOPIC_STEPS_LEVEL, TRANSACTION_START_LEVEL, USERS_LEVEL,
+    ensure_reached,
 };
 use crate::coordinator;
 use crate::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets};
@@ -16,9 +17,10 @@ use crate::receipt::Receipt;
 use crate::record::{BatchProducer, SealedBatch};
 use crate::replication::{CATALOG, Command, Done, Replication, Waiting};
 use crate::settings::{TopicDefinition, TopicOptions};
-use crate::topic::{PartitionSource, Topic, WeakTopic};
+use crate::topic::{PartitionSource, STEP_PARTITIONS, Topic, WeakTopic};
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -103,15 +105,54 @@ impl Handle {
             return Ok(());
         }
         // The catalog of this broker may lack the last shards, and a partition can never move.
-        let barrier = self.apply(coordinator::Command::Barrier.into());
-        barrier.map_err(|error| match error.kind() {
-            // The change of the topic was not sent, so its outcome is known.
-            ErrorKind::OutcomeUnknown => error!(Unavailable, "the catalog does not respond"),
-            _ => error,
-        })?;
+        self.apply_before_change(coordinator::Command::Barrier.into())?;
         let placement = node(&self.node)?.context.metadata.placement();
         topic.shards.spread_from(first, placement.shard_count());
         Ok(())
+    }
+
+    /// Whether the disk work for so many partitions is split into steps.
+    fn takes_steps(&self, partition_count: usize) -> bool {
+        let level = node(&self.node).map(|node| node.context.metadata.placement().level);
+        partition_count > STEP_PARTITIONS as usize && level.is_ok_and(|it| it >= TOPIC_STEPS_LEVEL)
+    }
+
+    /// See [`Command::PreparePartitions`].
+    fn prepare_partitions(&self, name: &str, topic_id: u128, numbers: Range<u32>) -> Result<()> {
+        if !self.takes_steps(numbers.len()) {
+            return Ok(());
+        }
+        for first in numbers.clone().step_by(STEP_PARTITIONS as usize) {
+            self.apply_before_change(Command::PreparePartitions {
+                name: name.into(),
+                topic_id,
+                numbers: first..numbers.end.min(first + STEP_PARTITIONS),
+            })?;
+        }
+        Ok(())
+    }
+
+    /// See [`Command::RemovePartitions`].
+    fn remove_partitions(&self, topic_id: u128, count: u32) {
+        if !self.takes_steps(count as usize) {
+            return;
+        }
+        // One more step is for the other files of the topic.
+        for _ in 0..=count.div_ceil(STEP_PARTITIONS) {
+            if let Err(error) = self.apply(Command::RemovePartitions { topic_id }) {
+                tracing::warn!(%error, "files of a deleted topic stay until the brokers restart");
+                return;
+            }
+        }
+    }
+
+    /// Applies a command that comes before the change of a topic.
+    fn apply_before_change(&self, command: Command) -> Result<()> {
+        self.apply(command).map_err(|error| match error.kind() {
+            // The change of the topic was not sent, so its outcome is known.
+            ErrorKind::OutcomeUnknown => error!(Unavailable, "the catalog does not respond"),
+            _ => error,
+        })
     }
 
     /// Submits a command, and blocks until this broker has applied it.
@@ -164,10 +205,22 @@ impl Backend for Handle {
         broker.ensure_no_foreign_file(name)?;
         let mut topic = TopicDefinition::new(id, options);
         self.spread_partitions(&mut topic, 0)?;
-        self.apply(Command::CreateTopic {
+        let command = Command::CreateTopic {
             name: name.into(),
             settings: topic.to_text(),
-        })?;
+        };
+        let prepared = self.prepare_partitions(name, id, 0..options.partitions);
+        prepared
+            .and_then(|()| self.apply(command))
+            .inspect_err(|error| {
+                // After other errors, the catalog would not apply the removal either.
+                if !matches!(
+                    error.kind(),
+                    ErrorKind::OutcomeUnknown | ErrorKind::Unavailable
+                ) {
+                    self.remove_partitions(id, options.partitions);
+                }
+            })?;
         broker.topic(name)
     }
 
@@ -178,6 +231,8 @@ impl Backend for Handle {
             ..seen.clone()
         };
         self.spread_partitions(&mut new, seen.options.partitions)?;
+        let added = seen.options.partitions..new.options.partitions;
+        self.prepare_partitions(topic.name(), topic.id(), added)?;
         self.apply(Command::AlterTopic {
             name: topic.name().into(),
             seen: seen.to_text(),
@@ -186,11 +241,13 @@ impl Backend for Handle {
     }
 
     fn delete_topic(&self, broker: &Broker, name: &str) -> Result<()> {
-        let topic_id = broker.topic(name)?.id();
+        let topic = broker.topic(name)?;
         self.apply(Command::DeleteTopic {
             name: name.into(),
-            topic_id,
-        })
+            topic_id: topic.id(),
+        })?;
+        self.remove_partitions(topic.id(), topic.partition_count());
+        Ok(())
     }
 
     fn barrier(&self) -> Result<()> {
@@ -247,6 +304,7 @@ impl Backend for Handle {
         let mut leaders = node.router.leaders();
         node.statuses.complete(&mut leaders);
         leaders.is_removed = node.is_removed();
+        leaders.has_old_servers = node.context.metadata.placement().level < USERS_LEVEL;
         Ok(leaders)
     }
 

@@ -30,7 +30,7 @@ use crate::record::{
 };
 use crate::replication::{CATALOG, Command};
 use crate::schedule::Maintenance;
-use crate::topic::{Topic, UNNAMED};
+use crate::topic::{Removal, Topic, UNNAMED};
 use crate::topology::{Checkpoint, process_of_checkpoints};
 use crate::{Error, ErrorKind, Result};
 use std::collections::{BTreeMap, BTreeSet};
@@ -271,7 +271,9 @@ fn replay_catalog(broker: &Broker, cluster: &Arc<dyn Directory>) -> Result<Catal
                 _ => Ok(()),
             }
         }
-        Command::DeleteTopic { name, topic_id } => broker.apply_deletion(name, *topic_id),
+        Command::DeleteTopic { name, topic_id } => {
+            broker.apply_deletion(name, *topic_id, Removal::AtOnce)
+        }
         _ => Ok(()),
     })
 }

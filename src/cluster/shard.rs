@@ -28,7 +28,7 @@ use crate::partition::Partition;
 use crate::receipt::Durability;
 use crate::replication::{CATALOG, Command, diverged};
 use crate::settings::{Retention, TopicOptions};
-use crate::topic::check_name;
+use crate::topic::{STEP_PARTITIONS, check_name};
 use crate::{Error, ErrorKind, Result};
 use openraft::alias::InstantOf;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -523,6 +523,9 @@ impl Shard {
             Command::CreateTopic { name, .. } => {
                 check_name(name).is_ok() && **name != *OFFSETS_TOPIC
             }
+            Command::PreparePartitions { name, numbers, .. } => {
+                check_name(name).is_ok() && numbers.len() <= STEP_PARTITIONS as usize
+            }
             Command::Place { shard, .. } => metadata.placement().data_shards().contains(shard),
             Command::Advertise { .. }
             | Command::AddShards { .. }
@@ -530,6 +533,7 @@ impl Shard {
             | Command::SetRack { .. }
             | Command::AlterTopic { .. }
             | Command::DeleteTopic { .. }
+            | Command::RemovePartitions { .. }
             | Command::Group { .. }
             | Command::AgeGroups { .. } => true,
         }

@@ -6,6 +6,7 @@
 use crate::Result;
 use crate::cluster::codec::{Mirror, malformed, mirror};
 use crate::cluster::command::Proposal;
+use crate::coordinator;
 use crate::replication::Command;
 use openraft::alias::{EntryOf, LeaderIdOf, LogIdOf, StoredMembershipOf, VoteOf};
 use openraft::raft::{
@@ -23,7 +24,7 @@ use std::fmt;
 /// of a command or a rule raises this number, and uses the addition only when the cluster has
 /// reached that level. The level of a cluster rises when all its brokers support a higher one, and
 /// never falls.
-pub(crate) const LEVEL: u32 = 4;
+pub(crate) const LEVEL: u32 = 5;
 
 /// From this level on, partitions drop the duplicates among the results of stream processes.
 pub(crate) const PROCESSES_LEVEL: u32 = 2;
@@ -39,6 +40,11 @@ pub(crate) const TRANSACTION_RULES_LEVEL: u32 = 4;
 pub(crate) const FIRST_SEQUENCE_LEVEL: u32 = 4;
 /// From this level on, the command `PurgeTombstones` has the field `markers_before`.
 pub(crate) const MARKER_PURGES_LEVEL: u32 = 4;
+/// From this level on, the directories of a large topic are created and removed in steps.
+pub(crate) const TOPIC_STEPS_LEVEL: u32 = 5;
+/// From this level on, the Kafka servers obey access control lists, and can forget the
+/// transactional ids of one user.
+pub(crate) const USERS_LEVEL: u32 = 5;
 
 /// The level from which all brokers know a command.
 pub(crate) fn level_of(command: &Command) -> u32 {
@@ -54,17 +60,59 @@ pub(crate) fn level_of(command: &Command) -> u32 {
             markers_before: 0, ..
         } => PURGES_LEVEL,
         Command::PurgeTombstones { .. } => MARKER_PURGES_LEVEL,
+        Command::PreparePartitions { .. } | Command::RemovePartitions { .. } => TOPIC_STEPS_LEVEL,
+        Command::Group { command, .. } => level_in_coordinator(command),
         Command::Append { .. }
         | Command::DeleteRecords { .. }
         | Command::ForgetProducers { .. }
         | Command::CreateTopic { .. }
         | Command::AlterTopic { .. }
         | Command::DeleteTopic { .. }
-        | Command::Group { .. }
         | Command::AgeGroups { .. }
         | Command::ForgetTopic { .. }
         | Command::Advertise { .. }
         | Command::Place { .. } => 0,
+    }
+}
+
+/// No match here has a wildcard, so a new command does not compile without a level.
+fn level_in_coordinator(command: &coordinator::Command) -> u32 {
+    use coordinator::Command::*;
+    use coordinator::{Action, TransactionAction, TransactionCommand};
+    match command {
+        Transaction(TransactionCommand::Forget(_)) => USERS_LEVEL,
+        Transaction(TransactionCommand::Change { action, .. }) => match action {
+            TransactionAction::Init(_)
+            | TransactionAction::AddPartitions(..)
+            | TransactionAction::AddOffsets(..)
+            | TransactionAction::End(..)
+            | TransactionAction::Abort(_)
+            | TransactionAction::PublishOffsets(_)
+            | TransactionAction::ConfirmOffsets(_)
+            | TransactionAction::Complete(_) => 0,
+        },
+        Member { action, .. } => match action {
+            Action::Join { .. }
+            | Action::Subscribe(_)
+            | Action::Take(_)
+            | Action::Release(_)
+            | Action::Late
+            | Action::Resume
+            | Action::Leave
+            | Action::Expel
+            | Action::Remove { .. }
+            | Action::Rejoin { .. }
+            | Action::Sync { .. }
+            | Action::Update(_)
+            | Action::Reconcile { .. } => 0,
+        },
+        Transaction(TransactionCommand::Expire { .. })
+        | Assign { .. }
+        | Commit(_)
+        | DeleteGroup { .. }
+        | DeleteOffsets { .. }
+        | Barrier
+        | Disconnect(_) => 0,
     }
 }
 

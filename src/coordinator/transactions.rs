@@ -27,14 +27,14 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The most transactional ids. Below this limit, no id is forgotten: only its state tells an idle
 /// producer from a fenced one.
-const IDS_MAX: usize = 100_000;
+pub(super) const IDS_MAX: usize = 100_000;
 
 /// This many are forgotten at once at the limit, because finding the oldest visits all of them.
 const EVICTED_COUNT: usize = IDS_MAX / 10;
 /// Limits the partitions and offsets of one transaction, as [`TransactionState::len`] counts them.
 const TRANSACTION_LEN_MAX: usize = 4 << 20;
 /// The same limit for all unfinished transactions together.
-const UNFINISHED_LEN_MAX: usize = 64 << 20;
+pub(super) const UNFINISHED_LEN_MAX: usize = 64 << 20;
 /// A marker has 31 bits for the number of its transaction.
 const NUMBER_MAX: u32 = i32::MAX as u32;
 
@@ -97,6 +97,8 @@ pub(crate) enum TransactionCommand {
     /// Forgets the ids that have nothing unfinished, and were last changed before this time of day.
     /// Only earlier versions of annals send this.
     Expire { before: Millis },
+    /// Forgets those of these ids that have nothing unfinished.
+    Forget(Vec<Arc<str>>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -246,7 +248,7 @@ impl TransactionState {
     }
 
     /// At least the bytes that the partitions and offsets take in the stored form.
-    fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         let mut len = self.partitions.iter().map(|it| it.topic.len() + 32).sum();
         len += (self.topic_ids.keys().map(|it| it.len() + 24)).sum::<usize>();
         for (group, offsets) in &self.offsets {
@@ -470,7 +472,7 @@ impl Transactions {
     }
 
     /// The ids that have nothing unfinished, each with the time of its last change.
-    fn idle(&self) -> impl Iterator<Item = (Millis, &Arc<str>)> {
+    pub(super) fn idle(&self) -> impl Iterator<Item = (Millis, &Arc<str>)> {
         let idle = self.iter().filter(|(_, it)| !it.is_unfinished());
         idle.map(|(id, it)| (it.changed_at, id))
     }
@@ -530,6 +532,14 @@ impl Coordinator {
                     changed.changed_at = self.transactions.note_change(*time);
                 }
                 self.set_transaction(id.clone(), Some(changed));
+            }
+            TransactionCommand::Forget(ids) => {
+                for id in ids {
+                    let known = self.transactions.get(id);
+                    if known.is_some_and(|it| !it.is_unfinished()) {
+                        self.set_transaction(id.clone(), None);
+                    }
+                }
             }
             TransactionCommand::Expire { before } => {
                 let expired = self.transactions.idle().filter(|(time, _)| time < before);

@@ -79,15 +79,36 @@ pub(crate) fn finish(parent: &dyn Directory, name: &str) -> Result<bool> {
 
 fn empty(directory: &dyn Directory, names: &[String]) -> Result<()> {
     for name in names.iter().filter(|name| *name != DELETED_FILE) {
-        match unless(ErrorKind::NotFound, directory.open_directory(name))? {
-            Some(_) => directory.remove_directory(name)?,
-            None => directory.remove(name)?,
-        }
+        remove_entry(directory, name)?;
     }
     // Partitions without either file would look like a damaged topic.
     directory.sync()?;
     unless(ErrorKind::NotFound, directory.remove(DELETED_FILE))?;
     directory.sync()
+}
+
+/// Removes up to `count` entries of a directory that is no topic, and then the directory if it is
+/// empty. It may be a link, whose removal alone would leave the records on the other disk.
+pub(crate) fn remove_unnamed(parent: &dyn Directory, name: &str, count: usize) -> Result<()> {
+    let Some(directory) = unless(ErrorKind::NotFound, parent.open_directory(name))? else {
+        return Ok(());
+    };
+    let entries = contents(&*directory)?;
+    for entry in entries.iter().take(count) {
+        remove_entry(&*directory, entry)?;
+    }
+    if entries.len() <= count {
+        drop(directory);
+        parent.remove_directory(name)?;
+    }
+    Ok(())
+}
+
+fn remove_entry(directory: &dyn Directory, name: &str) -> Result<()> {
+    match unless(ErrorKind::NotFound, directory.open_directory(name))? {
+        Some(_) => directory.remove_directory(name),
+        None => directory.remove(name),
+    }
 }
 
 /// The names in a directory, except the one that the root of a file system always has.

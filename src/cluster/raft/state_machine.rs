@@ -21,11 +21,14 @@ use crate::cluster::replica_log::ReplicaLog;
 use crate::cluster::state::catalog::{TopicState, parse_settings};
 use crate::cluster::state::shard::PartitionState;
 use crate::cluster::state::{Digest, Session, Snapshot, SnapshotMeta, State};
-use crate::cluster::types::{Entry, LogId, StoredMembers, Types, ensure_level, level_of, on_disk};
+use crate::cluster::types::{
+    Entry, LogId, StoredMembers, TOPIC_STEPS_LEVEL, Types, ensure_level, level_of, on_disk,
+};
 use crate::error::unless;
 use crate::partition::Partition;
 use crate::record::{FRAME_LEN, place};
 use crate::replication::{CATALOG, Command, diverged};
+use crate::topic::Removal;
 use crate::{Error, ErrorKind, Result};
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -482,8 +485,18 @@ impl StateMachine {
                 // that it has not deleted yet.
                 metadata.note_change(index);
                 metadata.remove(*topic_id);
-                broker.apply_deletion(name, *topic_id)?;
+                let removal = match state.catalog.level {
+                    TOPIC_STEPS_LEVEL.. => Removal::InSteps,
+                    _ => Removal::AtOnce,
+                };
+                broker.apply_deletion(name, *topic_id, removal)?;
             }
+            Command::PreparePartitions {
+                name,
+                topic_id,
+                numbers,
+            } => broker.prepare_partitions(name, *topic_id, numbers.clone()),
+            Command::RemovePartitions { topic_id } => broker.remove_partitions(*topic_id),
             Command::Place { .. }
             | Command::AddShards { .. }
             | Command::StartShard { .. }
@@ -734,7 +747,7 @@ pub(crate) fn match_topics(broker: &Broker, state: &State, metadata: &Metadata) 
         let id = broker.topic(&name)?.id();
         if !state.catalog.topics.contains_key(&id) {
             metadata.remove(id);
-            broker.apply_deletion(&name, id)?;
+            broker.apply_deletion(&name, id, Removal::AtOnce)?;
         }
     }
     for (id, row) in &state.catalog.topics {

@@ -214,6 +214,7 @@ impl State {
                 settings,
             } => catalog.alter_topic(name, seen, settings)?,
             Command::DeleteTopic { name, topic_id } => catalog.delete_topic(name, *topic_id)?,
+            Command::PreparePartitions { .. } | Command::RemovePartitions { .. } => {}
             Command::Group {
                 command,
                 leader_epoch,

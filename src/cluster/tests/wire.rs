@@ -100,6 +100,12 @@ fn commands() -> Vec<Command> {
             before: 3,
         },
         Command::ForgetTopic { topic_id: 1 },
+        Command::PreparePartitions {
+            name: "orders".into(),
+            topic_id: 1,
+            numbers: 2..3,
+        },
+        Command::RemovePartitions { topic_id: 1 },
         Command::AgeGroups {
             millis: 1,
             retention: 2,
