@@ -156,6 +156,8 @@ mod protocol;
 
 mod backup;
 mod broker;
+#[cfg(any(feature = "cluster", feature = "kafka"))]
+mod certificate;
 #[cfg(feature = "client")]
 pub mod client;
 mod clock;
@@ -248,4 +250,7 @@ mod pages {
     #[cfg(feature = "kafka")]
     #[doc = include_str!("../docs/kafka.md")]
     struct Kafka;
+    #[cfg(feature = "kafka")]
+    #[doc = include_str!("../docs/server.md")]
+    struct Server;
 }

@@ -12,6 +12,7 @@ use crate::cluster::rpc::Rpc;
 use crate::cluster::space::{Room, SpaceWatch};
 use crate::cluster::timing::Timing;
 use crate::cluster::transport::Transport;
+use crate::cluster::transport::tls::Tls;
 use crate::cluster::types::{BrokerInfo, Types};
 use crate::disk::Directory;
 use crate::receipt::Receipt;
@@ -58,6 +59,8 @@ pub(crate) struct NodeOptions {
     pub(crate) cluster_name: Option<String>,
     pub(crate) rack: Option<String>,
     pub(crate) transport: Arc<dyn Transport>,
+    /// The certificates that the transport uses.
+    pub(crate) tls: Option<Tls>,
     /// The addresses of the other brokers, as far as they are known.
     pub(crate) peers: BTreeSet<String>,
     pub(crate) sizes: JournalSizes,

@@ -170,6 +170,14 @@ pub struct BrokerDescription {
     /// Only the [reserve](super::Cluster::reserved_bytes) of its disk is left, or it has reached its
     /// `disk_bytes_max` and may delete nothing.
     pub is_full: bool,
+    /// The time until its certificate or that of its authority expires. `None` without TLS.
+    #[serde(default)]
+    pub certificate_valid_for: Option<Duration>,
+    /// Whether that certificate should have been renewed by now.
+    ///
+    /// That is so in the last tenth of its life, and at most in its last 14 days.
+    #[serde(default)]
+    pub is_certificate_due: bool,
 }
 
 impl ClusterDescription {
@@ -232,6 +240,13 @@ impl ClusterDescription {
         let mut problems = self.link_problems();
         for broker in self.brokers.iter().filter(|broker| broker.is_full) {
             problems.push(format!("the disk of broker {} is full", broker.number));
+        }
+        for broker in &self.brokers {
+            // Its connections go on, but no broker that restarts can connect to it.
+            if broker.certificate_valid_for == Some(Duration::ZERO) {
+                let number = broker.number;
+                problems.push(format!("the certificate of broker {number} has expired"));
+            }
         }
         for shard in self.all_shards() {
             let number = shard.number;

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
+use crate::certificate::Validity;
 use crate::cluster::codec::mirror;
 use crate::cluster::command::Proposal;
 
@@ -199,6 +200,8 @@ pub(crate) struct BrokerStatus {
     /// The broker is about to stop, so it must not become the leader of a shard.
     #[serde(default)]
     pub(crate) is_closing: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) certificate: Option<Validity>,
     /// By the number of the shard.
     pub(crate) replicas: BTreeMap<u32, ReplicaStatus>,
 }

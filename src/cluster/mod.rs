@@ -611,6 +611,10 @@ impl Cluster {
             cluster_name: self.name.clone(),
             rack: self.rack.clone(),
             transport,
+            tls: match &self.link {
+                Link::Tcp(tls) => tls.clone(),
+                Link::Custom(_) => None,
+            },
             peers: self.peers.clone(),
             sizes: JournalSizes::default(),
             timing,

@@ -215,6 +215,7 @@ impl Statuses {
             is_full: context.space.is_full(),
             offsets_retention: context.offsets_retention,
             is_closing: self.is_closing(),
+            certificate: context.options.tls.as_ref().map(|tls| tls.validity()),
             replicas: open.chain(unopened).collect(),
         }
     }
@@ -343,6 +344,7 @@ impl Statuses {
             let heard = heard.get(node);
             let current = heard.filter(is_alive);
             let address = context.addresses.of(*node, member);
+            let certificate = current.and_then(|heard| heard.status.certificate);
             brokers.push(BrokerDescription {
                 number: member.number,
                 rack: placement.racks.get(&member.number).cloned(),
@@ -358,6 +360,8 @@ impl Statuses {
                 },
                 free_bytes: current.and_then(|heard| heard.status.free_bytes),
                 is_full: current.is_some_and(|heard| heard.status.is_full),
+                certificate_valid_for: certificate.map(|it| it.time_left()),
+                is_certificate_due: certificate.is_some_and(|it| it.is_due()),
                 address,
             });
         }

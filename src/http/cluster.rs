@@ -83,7 +83,7 @@ const CLUSTER_GAUGES: [Gauge<ClusterDescription>; 2] = [
     ),
 ];
 
-const BROKER_GAUGES: [Gauge<BrokerDescription>; 3] = [
+const BROKER_GAUGES: [Gauge<BrokerDescription>; 5] = [
     (
         "annals_cluster_broker_alive",
         "1 if it was heard recently",
@@ -98,6 +98,19 @@ const BROKER_GAUGES: [Gauge<BrokerDescription>; 3] = [
         "annals_cluster_broker_full",
         "1 if its disk makes appends fail",
         |it| it.is_alive.then_some(it.is_full.into()),
+    ),
+    (
+        "annals_cluster_certificate_valid_seconds",
+        "The time until its certificate expires",
+        |it| it.certificate_valid_for.map(|time| time.as_secs()),
+    ),
+    (
+        "annals_cluster_certificate_due",
+        "1 if its certificate should have been renewed",
+        |it| {
+            it.certificate_valid_for
+                .map(|_| it.is_certificate_due.into())
+        },
     ),
 ];
 

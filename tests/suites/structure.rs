@@ -34,6 +34,7 @@ const MODULES: &[&str] = &[
     "health",
     "record",
     "disk",
+    "certificate",
     "clock",
     "wait",
     "error",

@@ -597,6 +597,7 @@ impl World {
             rack: self.deployment.racks.get(&number).cloned(),
             cluster_name: Some("shop".to_owned()),
             transport: Arc::new(NetTransport(self.net.clone(), address)),
+            tls: None,
             peers: (1..=self.count).map(|number| number.to_string()).collect(),
             sizes: JournalSizes {
                 checkpoint_bytes: 8 << 10,

@@ -1,6 +1,8 @@
 //! Certificates of brokers, and connections that are encrypted with them.
 
+use crate::certificate::Validity;
 use crate::{Error, Result};
+use parking_lot::Mutex;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
@@ -27,9 +29,13 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 /// assert_eq!(Remote::connect(&address, Some(tls))?.describe()?.brokers.len(), 1);
 #[doc = example!(end)]
 #[derive(Clone)]
-pub struct Tls {
+pub struct Tls(Arc<Mutex<Certificates>>);
+
+#[derive(Clone)]
+struct Certificates {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
+    validity: Validity,
 }
 
 /// An open connection, encrypted or not.
@@ -63,6 +69,8 @@ impl Tls {
         let key = PrivateKeyDer::from_pem_slice(key.as_ref())
             .map_err(|error| invalid("the private key", error))?;
 
+        let validity = Validity::of_chain(&certificates, &authorities)?;
+
         let mut roots = RootCertStore::empty();
         for authority in authorities {
             roots
@@ -95,15 +103,34 @@ impl Tls {
         let client = client
             .with_client_auth_cert(certificates, key)
             .map_err(wrong_pair)?;
-        Ok(Self {
+        Ok(Self(Arc::new(Mutex::new(Certificates {
             acceptor: Arc::new(server).into(),
             connector: Arc::new(client).into(),
-        })
+            validity,
+        }))))
+    }
+
+    /// Makes all clones use other certificates for new connections, while their broker runs.
+    ///
+    #[doc = example!(certificates)]
+    /// let tls = Tls::from_pem(&authority_pem, &certificate_pem, &key_pem)?;
+    /// // Later, when the files were renewed:
+    /// tls.replace(&Tls::from_pem(&authority_pem, &certificate_pem, &key_pem)?);
+    #[doc = example!(end)]
+    pub fn replace(&self, renewed: &Self) {
+        let renewed = renewed.0.lock().clone();
+        *self.0.lock() = renewed;
+    }
+
+    /// That of the certificate which expires first.
+    pub(crate) fn validity(&self) -> Validity {
+        self.0.lock().validity
     }
 
     /// Accepts the connection of another broker, if it has a valid certificate.
     pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
-        Ok(Box::new(self.acceptor.accept(stream).await?))
+        let acceptor = self.0.lock().acceptor.clone();
+        Ok(Box::new(acceptor.accept(stream).await?))
     }
 
     /// Starts TLS with the broker at `address`, whose certificate must name that host.
@@ -116,7 +143,8 @@ impl Tls {
         // An IPv6 address stands in brackets before a port.
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
             .map_err(io::Error::other)?;
-        Ok(Box::new(self.connector.connect(name, stream).await?))
+        let connector = self.0.lock().connector.clone();
+        Ok(Box::new(connector.connect(name, stream).await?))
     }
 }
 
