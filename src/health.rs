@@ -223,7 +223,7 @@ impl SyncTimes {
         })
     }
 
-    fn add(&mut self, time: Duration) {
+    pub(crate) fn add(&mut self, time: Duration) {
         self.count += 1;
         self.sum = self.sum.saturating_add(time);
         self.max = self.max.max(time);

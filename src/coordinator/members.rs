@@ -158,6 +158,13 @@ impl Members {
                 .is_none_or(|round| round.phase == Phase::Stable)
     }
 
+    /// The count of partitions in the topics that the members have subscribed to.
+    #[cfg(feature = "kafka")]
+    pub(super) fn partition_count(&self) -> usize {
+        let topics = self.topics.values();
+        topics.map(|it| it.facts.partition_count as usize).sum()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()
     }

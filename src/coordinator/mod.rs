@@ -19,6 +19,8 @@ mod command;
 mod members;
 mod offsets;
 mod transactions;
+#[cfg(feature = "kafka")]
+mod usage;
 
 pub(crate) use command::{
     Action, Command, Commit, CommitEntry, CommitKind, Host, MemberId, Ownership, Profile,
@@ -38,6 +40,8 @@ pub(crate) use transactions::{
     Init, Origin, ProducerEpoch, Status, TransactionAction, TransactionCommand, TransactionKey,
     TransactionRules, TransactionState, TransactionTimers, Transactions, replaced_producer,
 };
+#[cfg(feature = "kafka")]
+pub(crate) use usage::{Growth, Pool};
 #[cfg(feature = "kafka")]
 pub(crate) use {command::Pattern, members::Member, members::rounds::rebalancing};
 
@@ -243,15 +247,19 @@ impl Coordinator {
             );
             return Err(error.because(Reason::GroupFull));
         }
-        let replaced_bytes = match (action, members.and_then(|it| it.get(member))) {
-            (Action::Sync { .. }, _) | (_, None) => 0,
-            (_, Some(old)) => old.profile.remote_bytes(),
-        };
-        let added = action.remote_bytes().saturating_sub(replaced_bytes);
+        let added = self.added_remote_bytes(group, member, action);
         if added > 0 {
             ensure_remote_bytes_fit(self.remote_bytes + added)?;
         }
         Ok(())
+    }
+
+    fn added_remote_bytes(&self, group: &str, member: &str, action: &Action) -> usize {
+        let replaced_bytes = match (action, self.members(group).and_then(|it| it.get(member))) {
+            (Action::Sync { .. }, _) | (_, None) => 0,
+            (_, Some(old)) => old.profile.remote_bytes(),
+        };
+        action.remote_bytes().saturating_sub(replaced_bytes)
     }
 
     fn commit(&mut self, commit: &Commit, facts_of: FactsOf<'_>, now: Millis) -> Result<()> {

@@ -167,7 +167,11 @@ impl Offsets {
     }
 
     /// By how much [`Offsets::bytes`] would grow with these offsets of a group.
-    pub(super) fn growth(&self, group: &str, new: &BTreeMap<TopicPartition, Committed>) -> usize {
+    pub(super) fn growth<'a>(
+        &self,
+        group: &str,
+        new: impl IntoIterator<Item = (&'a TopicPartition, &'a Committed)>,
+    ) -> usize {
         let (mut added, mut replaced) = (0, 0);
         for (partition, committed) in new {
             let len = |it: &Committed| group.len() + it.stored_len(partition);

@@ -79,6 +79,12 @@ impl Timer {
 }
 
 impl Groups {
+    /// Looks at all groups and transactions. `read` must not call the groups or the broker.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&crate::coordinator::Coordinator) -> T) -> T {
+        read(&self.coordinator.lock())
+    }
+
     /// Looks at the members of a group. `read` must not call the groups or the broker.
     pub(crate) fn read_members<T>(
         &self,

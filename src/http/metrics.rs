@@ -63,6 +63,8 @@ const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset
 /// | `annals_cluster_broker_alive` | broker | 1 if the broker was heard recently |
 /// | `annals_cluster_broker_free_bytes` | broker | the free space on its disk |
 /// | `annals_cluster_broker_full` | broker | 1 if appends fail, because it has reached `disk_bytes_max` or the reserve of its disk |
+/// | `annals_cluster_certificate_valid_seconds` | broker | the time until its certificate expires |
+/// | `annals_cluster_certificate_due` | broker | 1 in the last tenth of the life of that certificate, and at most in its last 14 days |
 /// | `annals_cluster_round_trip_seconds` | broker | the shortest of the last round trips to it |
 /// | `annals_cluster_shard_has_leader` | shard | 1 if the shard has a leader |
 /// | `annals_cluster_shard_leader` | shard | the number of the broker that leads it |
@@ -71,6 +73,19 @@ const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset
 /// | `annals_cluster_replica_stopped` | shard, broker | 1 if it has stopped after a failure |
 /// | `annals_cluster_replica_lag` | shard, broker | how many committed entries it lacks |
 /// | `annals_cluster_replica_damaged_partitions` | shard, broker | how many of its partitions wait for their repair |
+///
+/// The servers for Kafka's clients add the following. `docs/alerts.yml` has rules for alerts.
+///
+/// | name | labels | what it is |
+/// |---|---|---|
+/// | `annals_kafka_request_duration_seconds` | api | a histogram of the times until the responses were ready. Fetches and joins wait on purpose |
+/// | `annals_kafka_errors_total` | api, code | the responses that had this error code of Kafka's protocol |
+/// | `annals_kafka_received_bytes_total`, `annals_kafka_sent_bytes_total` | api | the bytes of requests and of responses |
+/// | `annals_kafka_connections`, `annals_kafka_connections_max` | | the open connections, and their limit |
+/// | `annals_kafka_logins_total` | result | the logins, by `success` or `failure` |
+/// | `annals_kafka_denials_total` | user | how often access was denied |
+/// | `annals_kafka_limit_refusals_total` | user, limit | how often the user has met a limit, or its share of it |
+/// | `annals_kafka_certificate_valid_seconds`, `annals_kafka_certificate_due` | listener | as for a cluster |
 #[derive(Debug)]
 pub struct Metrics(Broker);
 
@@ -185,6 +200,8 @@ impl Collector for Metrics {
         ConstGauge::new(u64::from(ensure_ready(&self.0).is_ok())).encode(ready)?;
         #[cfg(feature = "cluster")]
         super::cluster::encode_metrics(&self.0, &mut encoder)?;
+        #[cfg(feature = "kafka")]
+        super::kafka::encode_metrics(&self.0, &mut encoder)?;
         match broker_health(&self.0) {
             Some(health) => encode_health(&mut encoder, &health),
             None => Ok(()),
@@ -247,16 +264,20 @@ fn encode_last_error(encoder: &mut DescriptorEncoder<'_>, failure: &Failure) -> 
     ConstGauge::new(seconds).encode(gauge.encode_family(&labels)?)
 }
 
-fn encode_syncs(encoder: &mut DescriptorEncoder<'_>, syncs: &SyncTimes) -> fmt::Result {
-    // The encoder adds the counts up by itself.
-    let cumulative = syncs
+/// The upper bound of each bucket, with its own count. The encoder adds the counts up by itself.
+pub(super) fn to_buckets(times: &SyncTimes) -> Vec<(f64, u64)> {
+    let cumulative = times
         .buckets()
         .map(|(bound, count)| (bound.as_secs_f64(), count));
     let mut below = 0;
-    let buckets: Vec<_> = cumulative
-        .chain([(f64::INFINITY, syncs.count)])
+    cumulative
+        .chain([(f64::INFINITY, times.count)])
         .map(|(bound, count)| (bound, count - std::mem::replace(&mut below, count)))
-        .collect();
+        .collect()
+}
+
+fn encode_syncs(encoder: &mut DescriptorEncoder<'_>, syncs: &SyncTimes) -> fmt::Result {
+    let buckets = to_buckets(syncs);
     let (name, help) = ("annals_sync_duration", "The times that syncs have taken");
     encoder
         .encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Histogram)?

@@ -14,9 +14,9 @@
 //!
 //! # Who can read
 //!
-//! There is no login: everybody who can reach the console can read all records. Mount it behind
-//! your own access control, or serve it on a loopback address. Only the keys of the Kafka server's
-//! users are never shown. For Prometheus and for probes, use [`Console::metrics_only`].
+//! Everybody who gets into the console can read all records. Give it a [login](Console::login), mount
+//! it behind your own access control, or serve it on a loopback address. The keys of the Kafka
+//! server's users are never shown. For Prometheus and for probes, use [`Console::metrics_only`].
 //!
 //! A web site can make a visitor's browser talk to a loopback address, by pointing its own name
 //! there (DNS rebinding). So all routes, including `/metrics`, answer only requests for
@@ -71,6 +71,9 @@
 mod cluster;
 mod handler;
 mod hosts;
+#[cfg(feature = "kafka")]
+mod kafka;
+mod login;
 mod metrics;
 mod overview;
 mod records;
@@ -149,13 +152,16 @@ pub fn router(broker: Broker) -> Router {
 /// let console = Console::new(broker).allow_host("logs.example.com".parse()?);
 /// let app = axum::Router::new().nest("/annals", console.router());
 #[doc = example!(end)]
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Console {
+    login: Option<Arc<login::Check>>,
     broker: Arc<BrokerSlot>,
     hosts: Vec<Host>,
     client_timeout: Duration,
     is_metrics_only: bool,
 }
+
+debug!(Console, |console| broker: console.broker, hosts: console.hosts);
 
 impl Console {
     /// A console that answers requests for `localhost` and for IP addresses.
@@ -173,6 +179,7 @@ impl Console {
         let broker = BrokerSlot::empty();
         let console = Self {
             broker: broker.clone(),
+            login: None,
             hosts: Vec::new(),
             client_timeout: server::CLIENT_TIMEOUT,
             is_metrics_only: false,
@@ -184,6 +191,21 @@ impl Console {
     #[must_use]
     pub fn allow_host(mut self, host: Host) -> Self {
         self.hosts.push(host);
+        self
+    }
+
+    /// Asks for a name and a password, except at `/alive` and `/ready`.
+    ///
+    /// `is_right` gets both. This is HTTP's basic authentication (RFC 7617), which does not encrypt
+    /// them. So in a network that you do not trust, put a proxy with TLS in front of the console.
+    ///
+    #[doc = example!(broker)]
+    /// # fn is_operator(_: &str, _: &str) -> bool { false }
+    /// let console = http::Console::new(broker).login(|name, password| is_operator(name, password));
+    #[doc = example!(end)]
+    #[must_use]
+    pub fn login(mut self, is_right: impl Fn(&str, &str) -> bool + Send + Sync + 'static) -> Self {
+        self.login = Some(Arc::new(is_right));
         self
     }
 
@@ -234,10 +256,7 @@ impl Console {
             }
         };
         let hosts = Arc::<[Host]>::from(self.hosts);
-        let mut router = Router::new()
-            .route("/alive", probe(BrokerSlot::ensure_alive))
-            .route("/ready", probe(BrokerSlot::ensure_ready))
-            .route("/metrics", get(scrape));
+        let mut router = Router::new().route("/metrics", get(scrape));
         if !self.is_metrics_only {
             router = router
                 .route("/", get(file))
@@ -249,7 +268,13 @@ impl Console {
                 .route("/scan", route(records::scan))
                 .route("/content", route(records::content));
         }
-        router.route_layer(middleware::from_fn_with_state(hosts, protect))
+        if let Some(check) = self.login.clone() {
+            router = router.route_layer(middleware::from_fn_with_state(check, login::require));
+        }
+        router
+            .route("/alive", probe(BrokerSlot::ensure_alive))
+            .route("/ready", probe(BrokerSlot::ensure_ready))
+            .route_layer(middleware::from_fn_with_state(hosts, protect))
     }
 
     /// Serves the console over HTTP/1 until the future is dropped.

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Access<'a> {
-    /// The user who has logged in. `None` if the server has no users.
+    /// The user who has logged in. `None` if the server has no logins.
     pub user: Option<&'a str>,
     /// The address that the client connects from.
     pub address: SocketAddr,
@@ -24,10 +24,10 @@ pub struct Access<'a> {
     pub resource: Resource<'a>,
 }
 
-/// A kind of access. None includes another one.
+/// A kind of access. These are the operations of Kafka's access control lists.
 ///
-/// A client that may do any of them with a topic can also see that the topic exists, with its
-/// partitions, offsets and settings. Likewise it can see a group, with its members and offsets.
+/// If the program's function allows any operation with a resource, that includes `Describe` and
+/// `DescribeConfigs`.
 ///
 /// ```
 /// use annals::kafka::{KafkaOptions, Operation};
@@ -37,18 +37,26 @@ pub struct Access<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Operation {
-    /// Fetch from a topic, join a group, or see the cluster's settings and disks.
+    /// Fetch from a topic, or join a group.
     ///
     /// A commit needs this for the group and for the topic.
     Read,
     /// Produce to a topic, or use a transactional id.
     Write,
-    /// Create, change or delete a topic, delete records, groups or offsets, or manage users.
-    Administer,
-}
-
-impl Operation {
-    pub(crate) const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Administer];
+    /// Create a topic.
+    Create,
+    /// Delete a topic or its records, or a group or its offsets.
+    Delete,
+    /// Add partitions to a topic, or manage the cluster's users and access control lists.
+    Alter,
+    /// See that a resource exists, with its partitions, members and offsets.
+    ///
+    /// For the cluster, these are its disks, its users and its access control lists.
+    Describe,
+    /// See the settings of a topic, a group or a broker.
+    DescribeConfigs,
+    /// Change these settings.
+    AlterConfigs,
 }
 
 /// Something that a client can be allowed to use.
@@ -72,4 +80,26 @@ pub enum Resource<'a> {
     TransactionalId(&'a str),
     /// The brokers, with their settings, disks and users.
     Cluster,
+}
+
+impl Resource<'_> {
+    /// The operations that exist for this kind of resource.
+    pub(crate) fn operations(self) -> &'static [Operation] {
+        use Operation::*;
+        match self {
+            Self::Topic(_) => &[
+                Read,
+                Write,
+                Create,
+                Delete,
+                Alter,
+                Describe,
+                DescribeConfigs,
+                AlterConfigs,
+            ],
+            Self::Group(_) => &[Read, Delete, Describe, DescribeConfigs, AlterConfigs],
+            Self::TransactionalId(_) => &[Write, Describe],
+            Self::Cluster => &[Create, Alter, Describe, DescribeConfigs, AlterConfigs],
+        }
+    }
 }

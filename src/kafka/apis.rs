@@ -2,14 +2,18 @@
 //!
 //! Nothing here knows a socket. [`begin`] takes a request and returns a [`PendingResponse`], which
 //! its owner polls. To add an API, write an `async fn(Call, Request) -> Response` and add a row to
-//! [`APIS`]. The function may await receipts and [`Call::wait_until`], and it may block briefly.
+//! [`APIS`], which names its limits. `tests/kafka/rights.rs` then asks for the right that it needs.
+//! The function may await receipts and [`Call::wait_until`], and it may block briefly.
 
 use crate::kafka::call::{Call, Needs, Reply, Session};
+use crate::kafka::error_codes::ErrorCodes;
 use crate::kafka::memory::Reservation;
+use crate::kafka::partition_lists::PartitionLists;
+use crate::kafka::shares::Principal;
 use crate::kafka::wire::{self, *};
 use crate::kafka::{
-    classic, codes, configs, fetch, groups, heartbeats, metadata, offsets, partition_lists,
-    produce, replicas, sasl, topics, transactions,
+    acls, classic, codes, configs, fetch, groups, heartbeats, metadata, offsets, produce, replicas,
+    sasl, topics, transactions,
 };
 use crate::{Error, Result};
 use parking_lot::Mutex;
@@ -49,23 +53,58 @@ const WAITING_APIS: [i16; 3] = [
     <SyncGroupRequest as KafkaRequest>::API_KEY.value(),
 ];
 
+/// A request that is longer than this is treated like one of the size [`Size::State`].
+const SMALL_REQUEST_LEN_MAX: usize = 16 << 10;
+
+/// Building a large response counts as this part of the memory for descriptions. So a user builds
+/// at most half as many at a time.
+const BUILDING_PARTS: usize = 8;
+/// The longest wait for that memory.
+const BUILDING_TIMEOUT: Duration = Duration::from_secs(60);
+
 struct Api {
     key: i16,
+    /// That of the request's type.
+    name: &'static str,
     versions: RangeInclusive<i16>,
+    size: Size,
     /// Decodes the frame, and calls the API's function.
     call: fn(Call, Bytes) -> Result<Work>,
+}
+
+/// What the size of a response follows from, and so which limit it has.
+#[derive(Clone, Copy, PartialEq)]
+enum Size {
+    /// The request has reserved the memory for it.
+    Request,
+    /// The function counts the records.
+    Records,
+    /// A small request can describe much. It waits until its user has room for descriptions.
+    State,
 }
 
 type Work = Pin<Box<dyn Future<Output = Reply<Bytes>> + Send>>;
 
 macro_rules! apis {
-    ($($request:ident $versions:expr => $function:path,)*) => {
+    ($($request:ident $versions:expr, $size:ident, $limit:ident => $function:path,)*) => {
         &[$(Api {
             key: <$request as KafkaRequest>::API_KEY.value(),
+            name: stringify!($request),
             versions: $versions,
-            call: |call, frame| decode_and_call::<$request, _>(call, frame, $function),
+            size: Size::$size,
+            call: |call, frame| decode_and_call::<$request, _>(call, frame, $limit, $function),
         }),*]
     };
+}
+
+/// The limit for a request that names partitions.
+fn distinct(request: &mut impl PartitionLists) -> Result<()> {
+    request.limit()
+}
+
+/// For a request whose lists cost no more than their bytes.
+fn as_sent<R>(_: &mut R) -> Result<()> {
+    Ok(())
 }
 
 /// All that the server answers. Clients get this list, and choose their versions from it.
@@ -73,64 +112,67 @@ macro_rules! apis {
 const APIS: &[Api] = apis! {
     // Records. Versions 0 to 2 of Produce are refused, as by Kafka. They are listed because
     // librdkafka 2.0 compresses only for a broker that lists them.
-    ProduceRequest                       0..=11 => produce::produce,
-    InitProducerIdRequest                0..=5  => produce::init_producer_id,
-    DescribeProducersRequest             0..=0  => produce::describe_producers,
-    FetchRequest                         4..=17 => fetch::fetch,
-    ListOffsetsRequest                   1..=10 => fetch::list_offsets,
-    OffsetForLeaderEpochRequest          2..=4  => fetch::offset_for_leader_epoch,
+    ProduceRequest                       0..=11, Records, as_sent  => produce::produce,
+    InitProducerIdRequest                0..=5,  Request, as_sent  => produce::init_producer_id,
+    DescribeProducersRequest             0..=0,  State,   distinct => produce::describe_producers,
+    FetchRequest                         4..=17, Records, distinct => fetch::fetch,
+    ListOffsetsRequest                   1..=10, Request, distinct => fetch::list_offsets,
+    OffsetForLeaderEpochRequest          2..=4,  Request, distinct => fetch::offset_for_leader_epoch,
 
     // What there is, and where.
-    ApiVersionsRequest                   0..=5  => api_versions,
-    MetadataRequest                      0..=13 => metadata::metadata,
-    FindCoordinatorRequest               0..=6  => metadata::find_coordinator,
-    DescribeClusterRequest               0..=2  => metadata::describe_cluster,
-    DescribeTopicPartitionsRequest       0..=0  => metadata::describe_topic_partitions,
+    ApiVersionsRequest                   0..=5,  Request, as_sent  => api_versions,
+    MetadataRequest                      0..=13, State,   as_sent  => metadata::metadata,
+    FindCoordinatorRequest               0..=6,  Request, as_sent  => metadata::find_coordinator,
+    DescribeClusterRequest               0..=2,  Request, as_sent  => metadata::describe_cluster,
+    DescribeTopicPartitionsRequest       0..=0,  State,   as_sent  => metadata::describe_topic_partitions,
 
     // Groups and their offsets.
-    JoinGroupRequest                     0..=9  => classic::join_group,
-    SyncGroupRequest                     0..=5  => classic::sync_group,
-    HeartbeatRequest                     0..=4  => classic::heartbeat,
-    LeaveGroupRequest                    0..=5  => classic::leave_group,
-    ConsumerGroupHeartbeatRequest        0..=1  => heartbeats::consumer_group_heartbeat,
-    OffsetCommitRequest                  2..=9  => offsets::offset_commit,
-    OffsetFetchRequest                   1..=9  => offsets::offset_fetch,
-    OffsetDeleteRequest                  0..=0  => offsets::offset_delete,
-    ListGroupsRequest                    0..=5  => groups::list_groups,
-    DescribeGroupsRequest                0..=6  => groups::describe_groups,
-    ConsumerGroupDescribeRequest         0..=1  => groups::consumer_group_describe,
-    DeleteGroupsRequest                  0..=2  => groups::delete_groups,
+    JoinGroupRequest                     0..=9,  State,   as_sent  => classic::join_group,
+    SyncGroupRequest                     0..=5,  State,   as_sent  => classic::sync_group,
+    HeartbeatRequest                     0..=4,  Request, as_sent  => classic::heartbeat,
+    LeaveGroupRequest                    0..=5,  Request, as_sent  => classic::leave_group,
+    ConsumerGroupHeartbeatRequest        0..=1,  State,   as_sent  => heartbeats::consumer_group_heartbeat,
+    OffsetCommitRequest                  2..=9,  Request, distinct => offsets::offset_commit,
+    OffsetFetchRequest                   1..=9,  State,   distinct => offsets::offset_fetch,
+    OffsetDeleteRequest                  0..=0,  Request, distinct => offsets::offset_delete,
+    ListGroupsRequest                    0..=5,  State,   as_sent  => groups::list_groups,
+    DescribeGroupsRequest                0..=6,  State,   as_sent  => groups::describe_groups,
+    ConsumerGroupDescribeRequest         0..=1,  State,   as_sent  => groups::consumer_group_describe,
+    DeleteGroupsRequest                  0..=2,  Request, as_sent  => groups::delete_groups,
 
     // Transactions. Later versions belong to KIP-890, or are for requests between brokers.
-    AddPartitionsToTxnRequest            0..=3  => transactions::add_partitions_to_txn,
-    AddOffsetsToTxnRequest               0..=4  => transactions::add_offsets_to_txn,
-    TxnOffsetCommitRequest               0..=4  => transactions::txn_offset_commit,
-    EndTxnRequest                        0..=4  => transactions::end_txn,
-    DescribeTransactionsRequest          0..=0  => transactions::describe_transactions,
-    ListTransactionsRequest              0..=2  => transactions::list_transactions,
+    AddPartitionsToTxnRequest            0..=3,  Request, distinct => transactions::add_partitions_to_txn,
+    AddOffsetsToTxnRequest               0..=4,  Request, as_sent  => transactions::add_offsets_to_txn,
+    TxnOffsetCommitRequest               0..=4,  Request, distinct => transactions::txn_offset_commit,
+    EndTxnRequest                        0..=4,  Request, as_sent  => transactions::end_txn,
+    DescribeTransactionsRequest          0..=0,  State,   as_sent  => transactions::describe_transactions,
+    ListTransactionsRequest              0..=2,  State,   as_sent  => transactions::list_transactions,
 
     // Topics and their settings.
-    CreateTopicsRequest                  2..=7  => topics::create_topics,
-    DeleteTopicsRequest                  1..=6  => topics::delete_topics,
-    CreatePartitionsRequest              0..=3  => topics::create_partitions,
-    DeleteRecordsRequest                 0..=2  => topics::delete_records,
-    DescribeConfigsRequest               1..=4  => configs::describe_configs,
-    AlterConfigsRequest                  0..=2  => configs::alter_configs,
-    IncrementalAlterConfigsRequest       0..=1  => configs::incremental_alter_configs,
+    CreateTopicsRequest                  2..=7,  State,   as_sent  => topics::create_topics,
+    DeleteTopicsRequest                  1..=6,  Request, as_sent  => topics::delete_topics,
+    CreatePartitionsRequest              0..=3,  Request, as_sent  => topics::create_partitions,
+    DeleteRecordsRequest                 0..=2,  Request, distinct => topics::delete_records,
+    DescribeConfigsRequest               1..=4,  State,   as_sent  => configs::describe_configs,
+    AlterConfigsRequest                  0..=2,  Request, as_sent  => configs::alter_configs,
+    IncrementalAlterConfigsRequest       0..=1,  Request, as_sent  => configs::incremental_alter_configs,
 
     // Replicas and disks.
-    DescribeLogDirsRequest               1..=4  => replicas::describe_log_dirs,
-    AlterReplicaLogDirsRequest           1..=2  => replicas::alter_replica_log_dirs,
-    ElectLeadersRequest                  0..=2  => replicas::elect_leaders,
-    AlterPartitionReassignmentsRequest   0..=1  => replicas::alter_reassignments,
-    ListPartitionReassignmentsRequest    0..=0  => replicas::list_reassignments,
-    DescribeQuorumRequest                0..=2  => replicas::describe_quorum,
+    DescribeLogDirsRequest               1..=4,  State,   distinct => replicas::describe_log_dirs,
+    AlterReplicaLogDirsRequest           1..=2,  Request, distinct => replicas::alter_replica_log_dirs,
+    ElectLeadersRequest                  0..=2,  Request, distinct => replicas::elect_leaders,
+    AlterPartitionReassignmentsRequest   0..=1,  Request, distinct => replicas::alter_reassignments,
+    ListPartitionReassignmentsRequest    0..=0,  Request, as_sent  => replicas::list_reassignments,
+    DescribeQuorumRequest                0..=2,  Request, distinct => replicas::describe_quorum,
 
     // Security.
-    SaslHandshakeRequest                 0..=1  => sasl::handshake,
-    SaslAuthenticateRequest              0..=2  => sasl::authenticate,
-    DescribeUserScramCredentialsRequest  0..=0  => sasl::describe_users,
-    AlterUserScramCredentialsRequest     0..=0  => sasl::alter_users,
+    SaslHandshakeRequest                 0..=1,  Request, as_sent  => sasl::handshake,
+    SaslAuthenticateRequest              0..=2,  Request, as_sent  => sasl::authenticate,
+    DescribeUserScramCredentialsRequest  0..=0,  State,   as_sent  => sasl::describe_users,
+    AlterUserScramCredentialsRequest     0..=0,  Request, as_sent  => sasl::alter_users,
+    CreateAclsRequest                    1..=3,  Request, as_sent  => acls::create_acls,
+    DescribeAclsRequest                  1..=3,  State,   as_sent  => acls::describe_acls,
+    DeleteAclsRequest                    1..=3,  State,   as_sent  => acls::delete_acls,
 };
 
 /// It sets no tagged fields, because librdkafka before 2.2 miscounts those that it does not know.
@@ -225,6 +267,11 @@ impl Request {
 pub(crate) struct PendingResponse {
     pub(crate) is_produce: bool,
     pub(crate) waits_for_clients: bool,
+    session: Arc<Session>,
+    /// `None`: the frame has no header, or the key is unknown.
+    api: Option<&'static Api>,
+    request_len: usize,
+    begun: Instant,
     state: State,
     needs: Arc<Mutex<Needs>>,
     _request_memory: Reservation,
@@ -246,17 +293,29 @@ pub(crate) struct Response {
 
 /// Begins a request. Its appends have their places in the logs when this returns.
 pub(crate) fn begin(session: &Arc<Session>, request: Request, waker: &Waker) -> PendingResponse {
-    let (is_produce, needs) = (request.is_produce(), Arc::default());
-    let waits_for_clients = WAITING_APIS.iter().any(|key| request.has_key(*key));
-    let state = dispatch(session, request.frame.into(), &needs);
+    let api = APIS.iter().find(|api| request.has_key(api.key));
     let mut pending = PendingResponse {
-        is_produce,
-        waits_for_clients,
-        state: state.unwrap_or_else(|error| State::Done(Reply::Close(error))),
-        needs,
+        is_produce: request.is_produce(),
+        waits_for_clients: WAITING_APIS.iter().any(|key| request.has_key(*key)),
+        session: session.clone(),
+        api: api.filter(|_| !session.expects_raw_token()),
+        request_len: request.frame.len(),
+        begun: Instant::now(),
+        state: State::Done(Reply::Nothing),
+        needs: Arc::default(),
         _request_memory: request.memory,
     };
-    pending.poll(waker);
+    let state = pending.reserve_building().and_then(|building| {
+        let state = dispatch(session, request.frame.into(), &pending.needs)?;
+        Ok((state, building))
+    });
+    match state {
+        Ok((state, _building)) => {
+            pending.state = state;
+            pending.work(waker);
+        }
+        Err(error) => pending.state = State::Done(Reply::Close(error)),
+    }
     pending
 }
 
@@ -292,9 +351,14 @@ fn dispatch(session: &Arc<Session>, frame: Bytes, needs: &Arc<Mutex<Needs>>) -> 
     Ok(State::Done(Reply::Send(frame)))
 }
 
-fn decode_and_call<R, F>(mut call: Call, frame: Bytes, function: fn(Call, R) -> F) -> Result<Work>
+fn decode_and_call<R, F>(
+    mut call: Call,
+    frame: Bytes,
+    limit: fn(&mut R) -> Result<()>,
+    function: fn(Call, R) -> F,
+) -> Result<Work>
 where
-    R: RequestResponsePair + 'static,
+    R: RequestResponsePair<Response: ErrorCodes> + 'static,
     F: Future<Output: Into<Reply<R::Response>>> + Send + 'static,
 {
     let version = call.version;
@@ -305,10 +369,14 @@ where
     }
     call.client_id = header.client_id.unwrap_or_default();
     let mut request = wire::decode(&mut body, version)?;
-    partition_lists::limit(&mut request)?;
+    limit(&mut request)?;
+    let needs = call.needs().clone();
     let work = function(call, request);
     let correlation_id = header.correlation_id;
-    let encode = move |response| wire::encode_response(&response, version, correlation_id);
+    let encode = move |response: R::Response| {
+        needs.lock().error_codes = response.error_codes();
+        wire::encode_response(&response, version, correlation_id)
+    };
     Ok(Box::pin(async move {
         match work.await.into() {
             Reply::Send(response) => encode(response).into(),
@@ -325,14 +393,58 @@ where
 impl PendingResponse {
     /// Whether the response is ready. If not, poll again when `waker` is called or at the deadline.
     pub(crate) fn poll(&mut self, waker: &Waker) -> bool {
-        if let State::Working(work) = &mut self.state {
-            self.needs.lock().deadline = None;
-            match work.as_mut().poll(&mut Context::from_waker(waker)) {
-                Poll::Ready(reply) => self.state = State::Done(reply),
-                Poll::Pending => return false,
+        if let State::Working(_) = self.state {
+            match self.reserve_building() {
+                Ok(_building) => self.work(waker),
+                Err(error) => self.state = State::Done(Reply::Close(error)),
             }
         }
-        true
+        matches!(self.state, State::Done(_))
+    }
+
+    /// Blocks until the user has memory for the next piece of work, which may build the response.
+    /// The memory is not held while the request waits for other clients.
+    fn reserve_building(&self) -> Result<Reservation> {
+        let is_large = self.api.is_some_and(|api| match api.size {
+            Size::Request => self.request_len > SMALL_REQUEST_LEN_MAX,
+            Size::Records => false,
+            Size::State => true,
+        });
+        if !is_large {
+            return Ok(Reservation::default());
+        }
+        // Without users, no client has to be protected from another.
+        let principal @ Principal::User(_) = self.session.principal() else {
+            return Ok(Reservation::default());
+        };
+        let service = &self.session.service;
+        let bytes = service.descriptions.bytes_max() / BUILDING_PARTS;
+        for _ in 0..BUILDING_TIMEOUT.as_secs() {
+            let second = Duration::from_secs(1);
+            if let Some(memory) = service.descriptions.reserve(&principal, bytes, second) {
+                return Ok(memory);
+            }
+            service.ensure_open()?;
+        }
+        self.session.note_limit("memory");
+        bail!(BufferFull, "the user has not read its earlier responses")
+    }
+
+    fn work(&mut self, waker: &Waker) {
+        let State::Working(work) = &mut self.state else {
+            return;
+        };
+        self.needs.lock().deadline = None;
+        let Poll::Ready(reply) = work.as_mut().poll(&mut Context::from_waker(waker)) else {
+            return;
+        };
+        if let Reply::Send(frame) = &reply
+            && self.api.is_some_and(|api| api.size != Size::Records)
+        {
+            let memory = &self.session.service.descriptions;
+            self.needs.lock().memory = memory.count(&self.session.principal(), frame.len());
+        }
+        self.state = State::Done(reply);
     }
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
@@ -350,10 +462,22 @@ impl PendingResponse {
             Reply::SendAndClose(frame, reason) => (Some(frame), Some(reason)),
             Reply::Close(reason) => (None, Some(reason)),
         };
+        let needs = std::mem::take(&mut *self.needs.lock());
+        if let Some(api) = self.api {
+            let mut figures = self.session.service.stats.lock();
+            let name = api.name.trim_end_matches("Request");
+            let requests = figures.requests.entry(name).or_default();
+            requests.times.add(self.begun.elapsed());
+            requests.received_bytes += self.request_len as u64;
+            requests.sent_bytes += frame.as_ref().map_or(0, Bytes::len) as u64;
+            for code in needs.error_codes {
+                *requests.errors.entry(code).or_default() += 1;
+            }
+        }
         Response {
             frame,
             close,
-            _memory: std::mem::take(&mut self.needs.lock().memory),
+            _memory: needs.memory,
         }
     }
 }
@@ -369,8 +493,9 @@ impl DirectConnection {
     #[cfg(fuzzing)]
     pub fn new(broker: &crate::Broker, options: crate::kafka::KafkaOptions) -> Result<Self> {
         let address = std::net::SocketAddr::from(([127, 0, 0, 1], 9092));
+        let port = Arc::new(crate::kafka::listener::Port::new(&options.first, address)?);
         let service = crate::kafka::call::Service::new(broker, options)?;
-        Ok(Self(Session::new(&service, address, address)))
+        Ok(Self(Session::new(&service, &port, address, address)))
     }
 
     /// The frame of the response, if one is ready at once. An error closes the connection.

@@ -7,15 +7,19 @@ use crate::broker::Broker;
 use crate::coordinator::MemberId;
 use crate::group::OFFSETS_TOPIC;
 use crate::kafka::access::{Access, Operation, Resource};
+use crate::kafka::acl::ANONYMOUS;
 use crate::kafka::codes::Answer;
 use crate::kafka::gaps::Gaps;
+use crate::kafka::gate::{Gate, Rules};
 use crate::kafka::group_settings::GroupSettingsStore;
 use crate::kafka::leaders::ClusterView;
+use crate::kafka::ledger::Ledger;
+use crate::kafka::listener::Port;
 use crate::kafka::memory::{Memory, Reservation};
 use crate::kafka::options::KafkaOptions;
 use crate::kafka::scram::{Challenge, Hash};
-use crate::kafka::shares::{Principal, Warnings};
-use crate::kafka::stored::is_server_topic;
+use crate::kafka::shares::{EventLimit, Principal, shorten};
+use crate::kafka::stats::Stats;
 use crate::kafka::users::Users;
 use crate::kafka::wire::{Endpoint, StrBytes, Uuid};
 use crate::partition::Partition;
@@ -24,7 +28,8 @@ use crate::record::RECORDS_LEN_MAX;
 use crate::topic::Topic;
 use crate::{Error, Result};
 use parking_lot::Mutex;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::fmt;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
@@ -41,23 +46,32 @@ const DECOMPRESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server that is closing waits for the responses to requests that have begun.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The most warnings about clients, and the most events about logins, in ten seconds.
+const WARNINGS_MAX: usize = 40;
+const LOGIN_EVENTS_MAX: usize = 2000;
+
 /// What all connections of a server share.
 pub(crate) struct Service {
     pub(crate) broker: Broker,
     pub(crate) options: KafkaOptions,
+    pub(crate) is_login_required: bool,
     pub(crate) users: Users,
+    pub(crate) gate: Gate,
+    pub(crate) ledger: Ledger,
+    pub(crate) stats: Arc<Stats>,
     pub(crate) group_settings: GroupSettingsStore,
     pub(crate) gaps: Gaps,
     pub(crate) memory: Arc<Memory>,
     /// Limits how many batches are decompressed at a time. Each may expand to many megabytes.
     decompression: Arc<Memory>,
-    pub(crate) warnings: Warnings,
+    /// For large responses without records, while they are built and until they are written.
+    pub(crate) descriptions: Arc<Memory>,
+    pub(crate) warnings: EventLimit,
+    login_events: EventLimit,
     /// The last leader epoch in which this broker has caught up as the coordinator.
     pub(crate) caught_up_epoch: Mutex<Option<u32>>,
     /// The ids with which new classic members were told to join, the newest first.
-    pub(crate) offered_member_ids: Mutex<VecDeque<MemberId>>,
-    /// `None`: each client is told the address at which it has arrived.
-    advertised: Option<Endpoint>,
+    pub(crate) offered_member_ids: Mutex<HashMap<Principal, VecDeque<MemberId>>>,
     /// By id. It is a cache: an entry may be missing, or belong to a topic that was deleted.
     topic_names: Mutex<HashMap<u128, Arc<str>>>,
     closed_at: OnceLock<Instant>,
@@ -66,6 +80,7 @@ pub(crate) struct Service {
 /// What the server knows of one client.
 pub(crate) struct Session {
     pub(crate) service: Arc<Service>,
+    pub(crate) port: Arc<Port>,
     pub(crate) client_address: SocketAddr,
     /// The address at which this client can reach this server.
     pub(crate) endpoint: Endpoint,
@@ -86,7 +101,7 @@ pub(crate) enum Login {
         /// After version 0 of the handshake, the frames of the login have no headers.
         has_raw_tokens: bool,
     },
-    /// The user is `None` if the server has no users.
+    /// The user is `None` if the server has no logins.
     Done(Option<Arc<str>>),
 }
 
@@ -98,6 +113,7 @@ pub(crate) struct Call {
     /// The name that the client gives itself.
     pub(crate) client_id: StrBytes,
     user: Option<Arc<str>>,
+    rules: Rules,
     cluster: ClusterView,
     begun: Instant,
     needs: Arc<Mutex<Needs>>,
@@ -112,6 +128,8 @@ pub(crate) struct Needs {
     pub(crate) deadline: Option<Instant>,
     /// The memory of the response, which counts until the response is written.
     pub(crate) memory: Reservation,
+    /// Those in the response, for the metrics.
+    pub(crate) error_codes: BTreeSet<i16>,
 }
 
 /// What follows a request. Most functions return a plain response, which becomes `Send`.
@@ -140,18 +158,22 @@ impl Service {
     pub(crate) fn new(broker: &Broker, mut options: KafkaOptions) -> Result<Arc<Self>> {
         options.check()?;
         broker.check_writable()?;
-        let advertised = options.advertised.as_deref().map(str::parse).transpose();
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let decompressed_bytes = processors.min(8) * RECORDS_LEN_MAX;
         Ok(Arc::new(Self {
             broker: broker.clone(),
+            is_login_required: options.requires_login(),
             users: Users::new(broker, std::mem::take(&mut options.passwords))?,
+            gate: Gate::open(broker, options.authorizer.take())?,
+            ledger: Ledger::new(broker),
+            stats: Stats::of(broker),
             group_settings: GroupSettingsStore::new(broker),
             gaps: Gaps::default(),
             memory: Memory::new(options.memory_bytes_max),
             decompression: Memory::new(decompressed_bytes),
-            warnings: Warnings::new(),
-            advertised: advertised.map_err(|error: Error| error.at("the advertised address"))?,
+            descriptions: Memory::new(options.memory_bytes_max / 2),
+            warnings: EventLimit::new(WARNINGS_MAX),
+            login_events: EventLimit::new(LOGIN_EVENTS_MAX),
             options,
             caught_up_epoch: Mutex::default(),
             offered_member_ids: Mutex::default(),
@@ -160,36 +182,19 @@ impl Service {
         }))
     }
 
-    /// Tells the other brokers of a cluster where clients reach this one.
-    pub(crate) fn advertise(&self, listening: SocketAddr) -> Result<()> {
-        if !self.broker.is_replicated() {
-            return Ok(());
-        }
-        if self.advertised.is_none() && listening.ip().is_unspecified() {
-            bail!(
-                InvalidInput,
-                "the other brokers cannot send clients to {listening}: name this broker's address \
-                 with `advertise`"
+    /// Counts that a client was refused because of a limit, and warns of it.
+    pub(crate) fn note_limit(&self, principal: &Principal, limit: &'static str) {
+        let user = principal.user();
+        let key = (user.cloned(), limit);
+        *self.stats.lock().limit_refusals.entry(key).or_default() += 1;
+        if self.warnings.admit(principal) {
+            let user = user.map_or(ANONYMOUS, |it| shorten(it));
+            tracing::warn!(
+                ?user,
+                limit,
+                "a client has reached a limit, or its share of it"
             );
         }
-        let address = self.endpoint(listening).to_string();
-        self.broker.advertise(Some(address)).wait()
-    }
-
-    /// Asks the other brokers to send no more clients to this server. This does not wait for them.
-    pub(crate) fn withdraw(&self, listening: SocketAddr) {
-        let Ok(leaders) = self.broker.leaders() else {
-            return;
-        };
-        // Another server of this broker may have advertised its address since.
-        let advertised = leaders.client_addresses.get(&leaders.this_broker);
-        if advertised == Some(&self.endpoint(listening).to_string()) {
-            drop(self.broker.advertise(None));
-        }
-    }
-
-    fn endpoint(&self, local: SocketAddr) -> Endpoint {
-        self.advertised.clone().unwrap_or_else(|| local.into())
     }
 
     /// Lets the connections read no further request.
@@ -257,8 +262,13 @@ impl Service {
 }
 
 impl Session {
-    pub(crate) fn new(service: &Arc<Service>, client: SocketAddr, local: SocketAddr) -> Arc<Self> {
-        let login = if service.users.is_login_required() {
+    pub(crate) fn new(
+        service: &Arc<Service>,
+        port: &Arc<Port>,
+        client: SocketAddr,
+        local: SocketAddr,
+    ) -> Arc<Self> {
+        let login = if service.is_login_required {
             Login::Awaited
         } else {
             Login::Done(None)
@@ -266,7 +276,8 @@ impl Session {
         Arc::new(Self {
             service: service.clone(),
             client_address: client,
-            endpoint: service.endpoint(local),
+            port: port.clone(),
+            endpoint: port.endpoint(local),
             login: Mutex::new(login),
             is_java: AtomicBool::new(false),
         })
@@ -282,6 +293,32 @@ impl Session {
             Login::Done(Some(user)) => Principal::User(user.clone()),
             _ => Principal::stranger(self.client_address.ip()),
         }
+    }
+
+    /// Counts a login, and sends its event. `method` says how the user has proved who it is.
+    pub(crate) fn note_login(&self, user: &Arc<str>, method: &str) {
+        self.service.stats.lock().logins += 1;
+        let (client, principal) = (self.client_address, Principal::User(user.clone()));
+        if self.service.login_events.admit(&principal) {
+            tracing::info!(user = ?shorten(user), %client, method, "a user has logged in");
+        }
+    }
+
+    /// `user` is the name that the client has claimed.
+    pub(crate) fn note_failed_login(&self, user: Option<&str>) {
+        self.service.stats.lock().failed_logins += 1;
+        let (client, user) = (self.client_address, user.map_or("", shorten));
+        if (self.service.warnings).admit(&Principal::stranger(client.ip())) {
+            tracing::warn!(?user, %client, "a login has failed");
+        }
+    }
+
+    pub(crate) fn note_limit(&self, limit: &'static str) {
+        self.service.note_limit(&self.principal(), limit);
+    }
+
+    fn view_cluster(&self) -> Result<ClusterView> {
+        ClusterView::new(&self.service.broker, &self.port.name, &self.endpoint)
     }
 
     /// Whether the next frame is a message of the login without a header.
@@ -301,7 +338,8 @@ impl Call {
             _ => None,
         };
         Ok(Self {
-            cluster: ClusterView::new(&session.service.broker, &session.endpoint)?,
+            cluster: session.view_cluster()?,
+            rules: session.service.gate.rules(),
             session: session.clone(),
             version,
             client_id: StrBytes::default(),
@@ -310,6 +348,10 @@ impl Call {
             needs: needs.clone(),
             has_listed_topics: OnceLock::new(),
         })
+    }
+
+    pub(crate) fn needs(&self) -> &Arc<Mutex<Needs>> {
+        &self.needs
     }
 
     pub(crate) fn service(&self) -> &Service {
@@ -327,44 +369,58 @@ impl Call {
 
     /// For a request that has waited. Fails if this broker has left its cluster.
     pub(crate) fn refresh_cluster(&mut self) -> Result<()> {
-        self.cluster = ClusterView::new(self.broker(), &self.session.endpoint)?;
+        self.cluster = self.session.view_cluster()?;
         Ok(())
     }
 
+    /// `None` if the server has no logins.
+    pub(crate) fn user(&self) -> Option<&str> {
+        self.user.as_deref()
+    }
+
+    /// Sends the event for an act of administration that has succeeded. None is ever left out.
+    pub(crate) fn audit(&self, act: &str, object: impl fmt::Debug) {
+        let (user, client) = (
+            self.user().unwrap_or(ANONYMOUS),
+            self.session.client_address,
+        );
+        tracing::info!(user = ?shorten(user), %client, ?object, "a user {act}");
+    }
+
     pub(crate) fn may(&self, operation: Operation, resource: Resource<'_>) -> bool {
-        if matches!(resource, Resource::Topic(name) if is_server_topic(name)) {
-            return false;
-        }
-        let access = Access {
-            user: self.user.as_deref(),
+        self.rules.allow(&Access {
+            user: self.user(),
             address: self.session.client_address,
             operation,
             resource,
-        };
-        let authorizer = self.service().options.authorizer.as_ref();
-        authorizer.is_none_or(|is_allowed| is_allowed(&access))
+        })
     }
 
-    /// Whether the client may know of the resource, because it may do something with it.
+    /// Whether the client may know of the resource.
     pub(crate) fn may_see(&self, resource: Resource<'_>) -> bool {
-        let may = |operation| self.may(operation, resource);
-        Operation::ALL.into_iter().any(may)
-    }
-
-    pub(crate) fn authorize(&self, operation: Operation, resource: Resource<'_>) -> Answer<()> {
-        self.ensure(self.may(operation, resource), resource)
+        self.may(Operation::Describe, resource)
     }
 
     pub(crate) fn authorize_seeing(&self, resource: Resource<'_>) -> Answer<()> {
-        self.ensure(self.may_see(resource), resource)
+        self.authorize(Operation::Describe, resource)
     }
 
-    fn ensure(&self, is_allowed: bool, resource: Resource<'_>) -> Answer<()> {
-        if is_allowed {
+    pub(crate) fn authorize(&self, operation: Operation, resource: Resource<'_>) -> Answer<()> {
+        if self.may(operation, resource) {
             return Ok(());
         }
-        let client = self.session.client_address;
-        tracing::debug!(%client, user = ?self.user, ?resource, "access was denied");
+        let (service, client) = (self.service(), self.session.client_address);
+        *service
+            .stats
+            .lock()
+            .denials
+            .entry(self.user.clone())
+            .or_default() += 1;
+        if service.warnings.admit(&self.session.principal()) {
+            let (user, resource) = (self.user().unwrap_or(ANONYMOUS), format!("{resource:?}"));
+            let (user, resource) = (shorten(user), shorten(&resource));
+            tracing::warn!(?user, %client, ?operation, %resource, "access was denied");
+        }
         Err(match resource {
             Resource::Topic(_) => refusal!(TOPIC_AUTHORIZATION_FAILED, "access was denied"),
             Resource::Group(_) => refusal!(GROUP_AUTHORIZATION_FAILED, "access was denied"),
@@ -378,7 +434,8 @@ impl Call {
     /// The topic with this name, if the client may do `operation` with it.
     pub(crate) fn topic(&self, name: &str, operation: Operation) -> Answer<Topic> {
         self.authorize(operation, Resource::Topic(name))?;
-        if name == OFFSETS_TOPIC && operation != Operation::Read {
+        let is_reading = matches!(operation, Operation::Read | Operation::DescribeConfigs);
+        if name == OFFSETS_TOPIC && !is_reading {
             refuse!(INVALID_TOPIC_EXCEPTION, "the topic {name} can only be read");
         }
         self.find_topic(name)

@@ -38,7 +38,8 @@ const SESSION_TIMEOUT_MILLIS: RangeInclusive<i32> = 1000..=30 * 60 * 1000;
 /// The most assignors that a member can offer.
 const PROTOCOLS_MAX: usize = 32;
 
-/// The most ids that wait for their members. A member whose id is forgotten asks for another one.
+/// The most ids that wait for the members of one user. A member whose id is forgotten asks for
+/// another one.
 const OFFERED_IDS_MAX: usize = 4096;
 
 pub(crate) async fn join_group(call: Call, request: JoinGroupRequest) -> JoinGroupResponse {
@@ -67,6 +68,7 @@ async fn join(
     let offered_ids = &call.service().offered_member_ids;
     let is_offered = || {
         let mut offered = offered_ids.lock();
+        let offered = offered.entry(call.session.principal()).or_default();
         let index = offered.iter().position(|it| it == id);
         index.and_then(|index| offered.remove(index)).is_some()
     };
@@ -89,6 +91,7 @@ async fn join(
         // Otherwise each retry of a client whose request has timed out would add another member.
         if call.version >= 4 && instance.is_none() {
             let mut offered = offered_ids.lock();
+            let offered = offered.entry(call.session.principal()).or_default();
             offered.truncate(OFFERED_IDS_MAX - 1);
             offered.push_front(new_id.clone());
             *id = new_id;

@@ -8,7 +8,9 @@ use crate::kafka::access::{Operation, Resource};
 use crate::kafka::call::Call;
 use crate::kafka::codes::{Answer, outcome};
 use crate::kafka::group_settings::GroupSettings;
+use crate::kafka::ledger::Limit;
 use crate::kafka::options::MissingTopics;
+use crate::kafka::quotas::claim;
 use crate::kafka::wire::describe_configs_request::DescribeConfigsResource;
 use crate::kafka::wire::describe_configs_response::{
     DescribeConfigsResourceResult as Entry, DescribeConfigsResult, DescribeConfigsSynonym,
@@ -67,12 +69,12 @@ fn describe_resource(call: &Call, resource: &DescribeConfigsResource) -> Answer<
     let name = resource.resource_name.as_str();
     match resource.resource_type {
         TOPIC => {
-            let options = call.visible_topic(name)?.options();
+            let options = call.topic(name, Operation::DescribeConfigs)?.options();
             let defaults = call.service().options.topic_defaults;
             Ok(TopicConfig::describe(options, defaults, call.cluster().replica_count()).collect())
         }
         GROUP => {
-            call.authorize_seeing(Resource::Group(name))?;
+            call.authorize(Operation::DescribeConfigs, Resource::Group(name))?;
             ensure_group_name(name)?;
             Ok(call.service().group_settings.get(name)?.describe())
         }
@@ -85,7 +87,7 @@ fn describe_resource(call: &Call, resource: &DescribeConfigsResource) -> Answer<
 }
 
 fn describe_broker(call: &Call, name: &str) -> Answer<Vec<Entry>> {
-    call.authorize_seeing(Resource::Cluster)?;
+    call.authorize(Operation::DescribeConfigs, Resource::Cluster)?;
     let (cluster, service) = (call.cluster(), call.service());
     let number = cluster.this_broker.to_string();
     if name.is_empty() {
@@ -96,7 +98,8 @@ fn describe_broker(call: &Call, name: &str) -> Answer<Vec<Entry>> {
         refuse!(INVALID_REQUEST, "this is broker {number}, not {name:?}");
     }
     let options = &service.options;
-    let protocol = match (service.users.is_login_required(), options.tls.is_some()) {
+    let has_tls = call.session.port.tls.lock().is_some();
+    let protocol = match (service.is_login_required, has_tls) {
         (false, false) => "PLAINTEXT",
         (false, true) => "SSL",
         (true, false) => "SASL_PLAINTEXT",
@@ -216,7 +219,7 @@ impl Alteration<'_> {
     }
 
     fn apply_to_group(&self, call: &Call, name: &str) -> Answer<()> {
-        call.authorize(Operation::Administer, Resource::Group(name))?;
+        call.authorize(Operation::AlterConfigs, Resource::Group(name))?;
         ensure_group_name(name)?;
         let change = |old: GroupSettings| {
             let kept = if self.resets_others {
@@ -230,12 +233,16 @@ impl Alteration<'_> {
         if self.is_validation {
             return change(store.get(name)?).map(drop);
         }
-        store.alter(name, change)
+        let is_new = store.get(name)? == GroupSettings::default();
+        let _claim = claim(call, Limit::GroupSettings, Some(name.into()), is_new.into())?;
+        store.alter(name, change)?;
+        call.audit("has changed the settings of a group", name);
+        Ok(())
     }
 
     /// The settings of a broker are fixed while it runs, so a change must not need any.
     fn ensure_broker_satisfies(&self, call: &Call, name: &str) -> Answer<()> {
-        call.authorize(Operation::Administer, Resource::Cluster)?;
+        call.authorize(Operation::AlterConfigs, Resource::Cluster)?;
         let present = describe_broker(call, name)?;
         for &(operation, name, value) in &self.changes {
             let is_present = |it: &Entry| &*it.name == name && it.value.as_deref() == value;
@@ -255,7 +262,7 @@ impl Alteration<'_> {
     }
 
     fn apply_to_topic(&self, call: &Call, name: &str) -> Answer<()> {
-        let topic = call.topic(name, Operation::Administer)?;
+        let topic = call.topic(name, Operation::AlterConfigs)?;
         let defaults = TopicConfig::of(call.service().options.topic_defaults);
         let change = |old| {
             let mut config = TopicConfig::of(old).with_replicas(call.cluster().replica_count());
@@ -278,6 +285,6 @@ impl Alteration<'_> {
                 old
             })
         })?;
-        changed
+        changed.inspect(|()| call.audit("has changed the settings of a topic", name))
     }
 }

@@ -4,8 +4,9 @@
 //! connection, and every wait for the client has a deadline.
 
 use crate::Result;
+use crate::certificate;
 use crate::kafka::apis::{self, PendingResponse, Request};
-use crate::kafka::call::Session;
+use crate::kafka::call::{Login, Session};
 use crate::kafka::socket::{Direction, TimedSocket};
 use crate::kafka::wire::LENGTH_LEN;
 use rustls::{ServerConnection, StreamOwned};
@@ -52,8 +53,9 @@ pub(crate) fn serve(
         deadline: login_deadline,
         reading: Reading::Wait,
     };
-    let stream = match &options.tls {
-        Some(tls) => Stream::Tls(Box::new(StreamOwned::new(tls.accept()?, socket))),
+    let tls = session.port.tls.lock().clone();
+    let stream = match tls {
+        Some(tls) => Stream::Tls(Box::new(shake_hands(tls.accept()?, socket)?)),
         None => Stream::Plain(socket),
     };
     let mut connection = Connection {
@@ -69,6 +71,32 @@ pub(crate) fn serve(
         check_interval,
     };
     connection.run(admit)
+}
+
+/// Performs the handshake of TLS. A client with a certificate is logged in afterwards.
+fn shake_hands(
+    mut tls: ServerConnection,
+    mut socket: Socket,
+) -> Result<StreamOwned<ServerConnection, Socket>> {
+    let session = socket.session.clone();
+    while tls.is_handshaking() {
+        tls.complete_io(&mut socket).map_err(|error| {
+            let cause = error.get_ref().and_then(|it| it.downcast_ref());
+            if let Some(rustls::Error::InvalidCertificate(_)) = cause {
+                session.note_failed_login(None);
+            }
+            connection_error(error)
+        })?;
+    }
+    if let Some(certificate) = tls.peer_certificates().and_then(<[_]>::first) {
+        let name = certificate::common_name(certificate);
+        let user = name
+            .inspect_err(|_| session.note_failed_login(None))?
+            .into();
+        session.note_login(&user, "certificate");
+        *session.login.lock() = Login::Done(Some(user));
+    }
+    Ok(StreamOwned::new(tls, socket))
 }
 
 struct Connection {
@@ -198,7 +226,9 @@ impl Connection {
                 return Ok(request);
             }
             self.session.service.ensure_open()?;
+            let session = self.session.clone();
             self.socket().ensure_time_is_left().map_err(|_| {
+                session.note_limit("memory");
                 error!(
                     BufferFull,
                     "a request of {len} bytes has found no room within `memory_bytes_max`"

@@ -10,6 +10,7 @@ use crate::group::{Groups, LogRecords};
 use crate::kafka::access::{Operation, Resource};
 use crate::kafka::call::Call;
 use crate::kafka::codes::{Answer, Refusal};
+use crate::kafka::quotas::claim_for_command;
 use crate::kafka::scram::secret_bytes;
 use crate::record::TopicPartition;
 use crate::{Error, ErrorKind};
@@ -63,6 +64,7 @@ impl<'a> Coordination<'a> {
         command: Command,
         records: BTreeMap<TopicPartition, LogRecords>,
     ) -> Answer<()> {
+        let _claims = claim_for_command(self.call, &command)?;
         let receipt = self.groups.submit_remote(command, records, self.epoch);
         let finish = |waker: &Waker| receipt.finish(Some(waker)).transpose();
         self.wait(finish).await?.map_err(to_refusal)

@@ -6,13 +6,13 @@
 use crate::Result;
 use crate::broker::Broker;
 use crate::kafka::codes::Answer;
-use crate::kafka::stored::{GROUP_SETTINGS_TOPIC, StoredTable};
+use crate::kafka::stored::{self, GROUP_SETTINGS_TOPIC, StoredTable};
 use crate::kafka::wire::describe_configs_response::DescribeConfigsResourceResult as Entry;
 use crate::protocol::configs::{Change, DELETE, SET, SOURCE_DEFAULT, SOURCE_GROUP, Type, entry};
-use crate::record::Record;
 use crate::table::Table;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 use std::time::Duration;
 
 const SESSION_TIMEOUT: &str = "consumer.session.timeout.ms";
@@ -30,7 +30,7 @@ const MILLIS_MIN: u32 = 100;
 const MILLIS_MAX: u32 = 1_800_000;
 
 /// The most groups that can have settings.
-const GROUPS_MAX: usize = 100_000;
+pub(crate) const GROUPS_MAX: usize = 100_000;
 
 /// The settings of one group. `None` stands for the default.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -126,6 +126,15 @@ impl GroupSettingsStore {
         Ok(self.table.read(find)?.flatten().unwrap_or_default())
     }
 
+    /// The names of the groups that have settings.
+    pub(crate) fn groups(&self) -> Result<Vec<Arc<str>>> {
+        let names = |table: &Table| {
+            let keys = table.iter().map(|(key, _)| String::from_utf8_lossy(key));
+            keys.map(Arc::from).collect()
+        };
+        Ok(self.table.read(names)?.unwrap_or_default())
+    }
+
     /// Blocks until the result of `change` is stored.
     pub(crate) fn alter(
         &self,
@@ -146,12 +155,10 @@ impl GroupSettingsStore {
             );
         }
         let value = serde_json::to_vec(&new).expect("numbers fit into JSON");
-        let record = if new == defaults {
-            Record::tombstone()
-        } else {
-            Record::new(&value)
-        };
-        self.table.partition()?.append([record.key(group)]).wait()?;
+        self.table.store(&[stored::Change {
+            key: group.into(),
+            value: (new != defaults).then_some(value),
+        }])?;
         Ok(())
     }
 }

@@ -295,11 +295,13 @@ pub(crate) async fn delete_groups(
 ) -> DeleteGroupsResponse {
     let mut response = DeleteGroupsResponse::default();
     for name in distinct(request.groups_names) {
-        let group = GroupCall::begin(&call, &name, Some(Operation::Administer)).await;
+        let group = GroupCall::begin(&call, &name, Some(Operation::Delete)).await;
         let deleted = group.and_then(|group| {
             // A client may have waited for exactly the session timeout of the last member.
             group.coordination.groups.remove_overdue(&name);
-            call.broker().delete_group(&name).map_err(to_refusal)
+            call.broker().delete_group(&name).map_err(to_refusal)?;
+            call.audit("has deleted a group", &*name);
+            Ok(())
         });
         response.results.push(message!(DeletableGroupResult {
             error_code: code(&deleted),

@@ -7,7 +7,7 @@
 use crate::Result;
 use crate::broker::{Broker, Leaders};
 use crate::kafka::codes::Answer;
-
+use crate::kafka::listener::find_advertised;
 use crate::kafka::wire::{Endpoint, StrBytes, to_i32};
 use crate::partition::Partition;
 use crate::topic::Topic;
@@ -34,8 +34,8 @@ pub(crate) struct Placement {
 }
 
 impl ClusterView {
-    /// `own` is the address of this broker for the client that asks.
-    pub(crate) fn new(broker: &Broker, own: &Endpoint) -> Result<Self> {
+    /// For a client that has arrived at the listener `port`, and knows this broker as `own`.
+    pub(crate) fn new(broker: &Broker, port: &str, own: &Endpoint) -> Result<Self> {
         let leaders = broker.leaders()?;
         if leaders.is_removed {
             // The client loses its connection, and turns to another broker.
@@ -44,7 +44,8 @@ impl ClusterView {
         let this_broker = to_i32(leaders.this_broker);
         let others = leaders.client_addresses.iter();
         let others = others.filter(|(number, _)| !leaders.offline.contains(number));
-        let others = others.filter_map(|(number, it)| Some((to_i32(*number), it.parse().ok()?)));
+        let others =
+            others.filter_map(|(number, it)| Some((to_i32(*number), find_advertised(it, port)?)));
         Ok(Self {
             endpoints: others.chain([(this_broker, own.clone())]).collect(),
             this_broker,

@@ -28,6 +28,10 @@ impl Memory {
         })
     }
 
+    pub(crate) fn bytes_max(&self) -> usize {
+        self.bytes.lock().max()
+    }
+
     /// Waits until a principal may take `bytes`, and reserves them. `None` after the timeout.
     pub(crate) fn reserve(
         self: &Arc<Self>,

@@ -1,5 +1,6 @@
 //! The brokers, the topics, and the leaders of their partitions.
 
+use crate::Result;
 use crate::group::OFFSETS_TOPIC;
 use crate::kafka::access::{Operation, Resource};
 use crate::kafka::call::Call;
@@ -19,8 +20,8 @@ use crate::kafka::wire::{
     DescribeTopicPartitionsResponse, Endpoint, FindCoordinatorRequest, FindCoordinatorResponse,
     MetadataRequest, MetadataResponse, StrBytes, Uuid, to_i32, to_uuid,
 };
+use crate::kafka::{acl, topics};
 use crate::topic::Topic;
-use crate::{ErrorKind, Result};
 use std::collections::{BTreeSet, HashSet};
 
 /// The most partitions in a response to DescribeTopicPartitions. It is Kafka's default.
@@ -102,20 +103,17 @@ fn find_or_create(call: &Call, request: &MetadataRequest, name: &str) -> Answer<
     if !request.allow_auto_topic_creation || options.missing_topics == MissingTopics::Refuse {
         return found;
     }
-    call.authorize(Operation::Administer, Resource::Topic(name))?;
-    match call.broker().create_topic(name, options.topic_defaults) {
-        Ok(topic) => {
-            tracing::info!(topic = name, "a topic was created on first use");
-            Ok(topic)
+    call.authorize(Operation::Create, Resource::Topic(name))?;
+    topics::create(call, name, options.topic_defaults).or_else(|refusal| match refusal.code {
+        codes::TOPIC_ALREADY_EXISTS => call.visible_topic(name),
+        codes::NOT_LEADER_OR_FOLLOWER | codes::REQUEST_TIMED_OUT => {
+            refuse!(
+                LEADER_NOT_AVAILABLE,
+                "the cluster has not created the topic yet"
+            )
         }
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => call.visible_topic(name),
-        Err(error)
-            if [ErrorKind::Unavailable, ErrorKind::OutcomeUnknown].contains(&error.kind()) =>
-        {
-            refuse!(LEADER_NOT_AVAILABLE, "{error}")
-        }
-        Err(error) => Err(error.into()),
-    }
+        _ => Err(refusal),
+    })
 }
 
 /// Clients leave such topics out of their lists and patterns.
@@ -163,57 +161,27 @@ fn describe_partition(
     })
 }
 
-/// The numbers of the operations in Kafka's access control lists.
-mod acl {
-    pub(super) const READ: u8 = 3;
-    pub(super) const WRITE: u8 = 4;
-    pub(super) const CREATE: u8 = 5;
-    pub(super) const DELETE: u8 = 6;
-    pub(super) const ALTER: u8 = 7;
-    pub(super) const DESCRIBE: u8 = 8;
-    pub(super) const CLUSTER_ACTION: u8 = 9;
-    pub(super) const DESCRIBE_CONFIGS: u8 = 10;
-    pub(super) const ALTER_CONFIGS: u8 = 11;
-    pub(super) const IDEMPOTENT_WRITE: u8 = 12;
-}
-
 /// One bit for each of Kafka's operations that the client may do with the resource.
-fn operation_bits(call: &Call, resource: Resource<'_>, table: &[(Operation, &[u8])]) -> i32 {
-    let allowed = table.iter().filter(|(it, _)| call.may(*it, resource));
-    let mut numbers: Vec<u8> = allowed.flat_map(|(_, numbers)| *numbers).copied().collect();
-    if call.may_see(resource) {
-        numbers.extend([acl::DESCRIBE, acl::DESCRIBE_CONFIGS]);
-    }
-    numbers.iter().fold(0, |bits, number| bits | 1 << number)
+fn operation_bits(call: &Call, resource: Resource<'_>) -> i32 {
+    let operations = resource.operations().iter();
+    let allowed = operations.filter(|it| call.may(**it, resource));
+    allowed.fold(0, |bits, it| bits | 1 << acl::number_of(*it))
 }
 
 fn topic_operations(call: &Call, topic: &Topic) -> i32 {
-    use acl::*;
-    let table: [(_, &[u8]); 3] = [
-        (Operation::Read, &[READ]),
-        (Operation::Write, &[WRITE]),
-        (
-            Operation::Administer,
-            &[CREATE, DELETE, ALTER, ALTER_CONFIGS],
-        ),
-    ];
-    operation_bits(call, Resource::Topic(topic.name()), &table)
+    operation_bits(call, Resource::Topic(topic.name()))
 }
 
 pub(crate) fn group_operations(call: &Call, name: &str) -> i32 {
-    use acl::*;
-    let table: [(_, &[u8]); 2] = [
-        (Operation::Read, &[READ]),
-        (Operation::Administer, &[DELETE, ALTER_CONFIGS]),
-    ];
-    operation_bits(call, Resource::Group(name), &table)
+    operation_bits(call, Resource::Group(name))
 }
 
+/// Kafka has two more operations, which no request needs here.
 fn cluster_operations(call: &Call) -> i32 {
-    use acl::*;
-    let administer: &[u8] = &[CREATE, ALTER, ALTER_CONFIGS, CLUSTER_ACTION];
-    let table = [(Operation::Administer, administer)];
-    operation_bits(call, Resource::Cluster, &table) | 1 << IDEMPOTENT_WRITE
+    let may_alter = i32::from(call.may(Operation::Alter, Resource::Cluster));
+    operation_bits(call, Resource::Cluster)
+        | may_alter << acl::CLUSTER_ACTION
+        | 1 << acl::IDEMPOTENT_WRITE
 }
 
 pub(crate) async fn describe_cluster(

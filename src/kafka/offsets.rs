@@ -338,7 +338,7 @@ async fn delete(
     call: &Call,
     request: &OffsetDeleteRequest,
 ) -> Answer<Vec<OffsetDeleteResponseTopic>> {
-    let group = GroupCall::begin(call, &request.group_id, Some(Operation::Administer)).await?;
+    let group = GroupCall::begin(call, &request.group_id, Some(Operation::Delete)).await?;
     let is_of_other_type = |members: &Members| {
         let mut classic = members.iter().filter_map(|(_, it)| it.profile.classic());
         classic.any(|it| &*it.protocol_type != CONSUMER)
@@ -370,5 +370,6 @@ async fn delete(
         partitions: deleted,
     };
     group.coordination.submit(command).await?;
+    call.audit("has deleted offsets of a group", &group.name);
     Ok(topics)
 }

@@ -2,13 +2,13 @@
 
 use crate::Result;
 use crate::kafka::access::Access;
+use crate::kafka::gate::Authorizer;
+use crate::kafka::listener::Listener;
 use crate::kafka::tls::ServerTls;
 use crate::settings::TopicOptions;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-
-type Authorizer = dyn Fn(&Access<'_>) -> bool + Send + Sync;
 
 /// The options of a [`KafkaServer`](super::KafkaServer).
 ///
@@ -24,19 +24,21 @@ type Authorizer = dyn Fn(&Access<'_>) -> bool + Send + Sync;
 /// ```
 #[derive(Clone)]
 pub struct KafkaOptions {
-    pub(crate) advertised: Option<String>,
+    /// The port that `bind` names.
+    pub(crate) first: Listener,
+    pub(crate) further: Vec<Listener>,
     pub(crate) missing_topics: MissingTopics,
     pub(crate) topic_defaults: TopicOptions,
     /// By user. The server takes them out when it starts, and keeps only what it derives.
     pub(crate) passwords: BTreeMap<String, String>,
     pub(crate) authorizer: Option<Arc<Authorizer>>,
-    pub(crate) tls: Option<ServerTls>,
     pub(crate) allows_insecure: bool,
     pub(crate) request_bytes_max: usize,
-
     pub(crate) memory_bytes_max: usize,
     pub(crate) connections_max: usize,
     pub(crate) idle_max: Duration,
+    pub(crate) partitions_max: usize,
+    pub(crate) topic_partitions_max: u32,
 }
 
 /// What a server does when a client asks for a missing topic.
@@ -50,7 +52,7 @@ pub struct KafkaOptions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MissingTopics {
-    /// Create it, if the client asks for that and may administer the topic.
+    /// Create it, if the client asks for that and may create the topic.
     ///
     /// Most producers ask for it.
     #[default]
@@ -62,18 +64,19 @@ pub enum MissingTopics {
 impl Default for KafkaOptions {
     fn default() -> Self {
         Self {
-            advertised: None,
+            first: Listener::default(),
+            further: Vec::new(),
             missing_topics: MissingTopics::Create,
             topic_defaults: TopicOptions::new(),
             passwords: BTreeMap::new(),
             authorizer: None,
-            tls: None,
             allows_insecure: false,
             request_bytes_max: 100 << 20,
-
             memory_bytes_max: 512 << 20,
             connections_max: 4096,
             idle_max: Duration::from_secs(600),
+            partitions_max: 20_000,
+            topic_partitions_max: 4000,
         }
     }
 }
@@ -93,14 +96,22 @@ impl KafkaOptions {
     #[doc(alias = "advertised.listeners")]
     #[must_use]
     pub fn advertise(mut self, address: impl Into<String>) -> Self {
-        self.advertised = Some(address.into());
+        self.first.advertised = Some(address.into());
+        self
+    }
+
+    /// Adds a further port.
+    #[doc(alias = "listeners")]
+    #[must_use]
+    pub fn listener(mut self, listener: Listener) -> Self {
+        self.further.push(listener);
         self
     }
 
     /// Adds a user. A server with users serves only clients that have logged in.
     ///
     /// Clients log in by SASL, with `PLAIN`, `SCRAM-SHA-256` or `SCRAM-SHA-512`. Without
-    /// [TLS](Self::tls), `PLAIN` sends the password unencrypted. A user who may administer the
+    /// [TLS](Self::tls), `PLAIN` sends the password unencrypted. A user who may alter the
     /// cluster can add more users with Kafka's tools, and these are stored in the broker.
     #[doc(alias = "sasl")]
     #[must_use]
@@ -111,8 +122,12 @@ impl KafkaOptions {
 
     /// Lets a function decide what each client may do.
     ///
-    /// By default all clients may do everything. The function is called on the threads of the
-    /// connections, for each topic of each request, so it has to be fast.
+    /// The function is called on the threads of the connections, for each topic of each request, so
+    /// it has to be fast.
+    ///
+    /// Kafka's access control lists, which clients create, allow more than the function, and deny
+    /// what it allows. But they deny nothing to a client whom the function lets alter the cluster.
+    /// Without a function, each client may use each resource that no list covers.
     ///
     /// ```
     /// use annals::kafka::{KafkaOptions, Operation, Resource};
@@ -147,9 +162,9 @@ impl KafkaOptions {
     }
 
     setters! {
-        /// Encrypts all connections. Clients without TLS cannot connect.
+        /// Encrypts the connections of the first port. Clients without TLS cannot connect there.
         #[doc(alias = "ssl")]
-        tls: ServerTls => tls;
+        tls: ServerTls => first.tls;
 
         /// Whether topics are created on first use. By default they are.
         #[doc(alias = "auto.create.topics.enable")]
@@ -174,7 +189,7 @@ impl KafkaOptions {
         /// The default is 512 MiB. It must not be less than `request_bytes_max`. At the limit,
         /// large requests wait and fetches return fewer records. Messages up to 64 KiB are not
         /// counted, and a fetch can always return one batch. A user gets half of what the other
-        /// users leave.
+        /// users leave. Other large responses, such as descriptions, can take half as much again.
         #[doc(alias = "queued.max.request.bytes")]
         memory_bytes_max: usize => memory_bytes_max;
 
@@ -193,6 +208,25 @@ impl KafkaOptions {
         /// The default is 10 minutes. It also limits how long a fetch waits for records.
         #[doc(alias = "connections.max.idle.ms")]
         idle_max: Duration => idle_max;
+
+        /// Clients cannot create partitions beyond this count for all topics together.
+        ///
+        /// The default is 20,000. A user gets half of what the other users leave.
+        partitions_max: usize => partitions_max;
+
+        /// The most partitions that a client can give to one topic. The default is 4,000.
+        topic_partitions_max: u32 => topic_partitions_max;
+    }
+
+    /// All ports, the first one first.
+    pub(crate) fn listeners(&self) -> impl Iterator<Item = &Listener> {
+        std::iter::once(&self.first).chain(&self.further)
+    }
+
+    /// If one port has logins, no other one is open to strangers.
+    pub(crate) fn requires_login(&self) -> bool {
+        let mut certificates = self.listeners().flat_map(|it| &it.tls);
+        !self.passwords.is_empty() || certificates.any(|tls| tls.accepts_certificates)
     }
 
     /// Refuses an option that is outside of its limits.
@@ -219,6 +253,24 @@ impl KafkaOptions {
         if self.idle_max < Duration::from_millis(10) {
             bail!(InvalidInput, "idle_max must be at least 10 milliseconds");
         }
+        if self.topic_defaults.partitions > self.topic_partitions_max {
+            bail!(
+                InvalidInput,
+                "topic_partitions_max is {}: it must be at least the default of {} partitions",
+                self.topic_partitions_max,
+                self.topic_defaults.partitions
+            );
+        }
+        for (index, listener) in self.further.iter().enumerate() {
+            let name = &listener.name;
+            if !listener.has_valid_name() || self.further[..index].iter().any(|it| it.name == *name)
+            {
+                bail!(
+                    InvalidInput,
+                    "listener {name:?}: each needs its own name of 1 to 64 letters, digits, '-' and '_'"
+                );
+            }
+        }
         for (name, password) in &self.passwords {
             // The mechanism PLAIN separates them by this character.
             let is_valid = |text: &str| !text.is_empty() && !text.contains('\0');
@@ -233,4 +285,4 @@ impl KafkaOptions {
     }
 }
 
-debug!(KafkaOptions, |options| advertised: options.advertised, users: options.passwords.keys(), tls: options.tls);
+debug!(KafkaOptions, |options| advertised: options.first.advertised, users: options.passwords.keys(), tls: options.first.tls, listeners: options.further);

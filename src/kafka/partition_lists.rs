@@ -5,67 +5,74 @@
 
 use crate::Result;
 use crate::kafka::wire::*;
-use std::any::Any;
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
 
-/// Removes repeated partitions from a request. As in Kafka, the last entry of a partition counts.
-///
-/// Produce is not in this table, because each of its entries is an append of its own.
-///
-/// # Errors
-/// `TooLarge` if the request names more than [`ELEMENTS_MAX`] different partitions.
-pub(crate) fn limit(request: &mut dyn Any) -> Result<()> {
-    macro_rules! table {
-        ($($request:ident.$topics:ident: $topic:ident => $name:expr,
-            $partitions:ident $(.$number:ident)?;)*) => {
-            $(if let Some(request) = request.downcast_mut::<$request>() {
-                let topics = request.$topics.as_topics().iter_mut();
+/// A request that names partitions. Produce is none, because each of its entries is an append of
+/// its own.
+pub(crate) trait PartitionLists {
+    /// Removes repeated partitions. As in Kafka, the last entry of a partition counts.
+    ///
+    /// # Errors
+    /// `TooLarge` if the request names more than [`ELEMENTS_MAX`] different partitions.
+    fn limit(&mut self) -> Result<()>;
+}
+
+macro_rules! partition_lists {
+    ($($request:ident.$topics:ident: $topic:ident => $name:expr,
+        $partitions:ident $(.$number:ident)?;)*) => {
+        $(impl PartitionLists for $request {
+            fn limit(&mut self) -> Result<()> {
+                let topics = self.$topics.as_topics().iter_mut();
                 let lists = topics.map(|$topic| ($name, &mut $topic.$partitions));
-                return remove_repeated(lists, |partition| (*partition)$(.$number)?);
-            })*
-        };
-    }
-    table! {
-        FetchRequest.topics:
-            it => (it.topic.clone(), it.topic_id.to_bytes()), partitions.partition;
-        ListOffsetsRequest.topics: it => it.name.clone(), partitions.partition_index;
-        OffsetForLeaderEpochRequest.topics: it => it.topic.clone(), partitions.partition;
-        OffsetCommitRequest.topics: it => it.name.clone(), partitions.partition_index;
-        OffsetDeleteRequest.topics: it => it.name.clone(), partitions.partition_index;
-        TxnOffsetCommitRequest.topics: it => it.name.clone(), partitions.partition_index;
-        AddPartitionsToTxnRequest.v3_and_below_topics: it => it.name.clone(), partitions;
-        DeleteRecordsRequest.topics: it => it.name.clone(), partitions.partition_index;
-        DescribeProducersRequest.topics: it => it.name.clone(), partition_indexes;
-        DescribeLogDirsRequest.topics: it => it.topic.clone(), partitions;
-        DescribeQuorumRequest.topics: it => it.topic_name.clone(), partitions.partition_index;
-        ElectLeadersRequest.topic_partitions: it => it.topic.clone(), partitions;
-        AlterPartitionReassignmentsRequest.topics:
-            it => it.name.clone(), partitions.partition_index;
-    }
-    // These have a list of topics for each group or directory, whose place is a part of the name.
-    if let Some(request) = request.downcast_mut::<OffsetFetchRequest>() {
+                remove_repeated(lists, |partition| (*partition)$(.$number)?)
+            }
+        })*
+    };
+}
+
+partition_lists! {
+    FetchRequest.topics: it => (it.topic.clone(), it.topic_id.to_bytes()), partitions.partition;
+    ListOffsetsRequest.topics: it => it.name.clone(), partitions.partition_index;
+    OffsetForLeaderEpochRequest.topics: it => it.topic.clone(), partitions.partition;
+    OffsetCommitRequest.topics: it => it.name.clone(), partitions.partition_index;
+    OffsetDeleteRequest.topics: it => it.name.clone(), partitions.partition_index;
+    TxnOffsetCommitRequest.topics: it => it.name.clone(), partitions.partition_index;
+    AddPartitionsToTxnRequest.v3_and_below_topics: it => it.name.clone(), partitions;
+    DeleteRecordsRequest.topics: it => it.name.clone(), partitions.partition_index;
+    DescribeProducersRequest.topics: it => it.name.clone(), partition_indexes;
+    DescribeLogDirsRequest.topics: it => it.topic.clone(), partitions;
+    DescribeQuorumRequest.topics: it => it.topic_name.clone(), partitions.partition_index;
+    ElectLeadersRequest.topic_partitions: it => it.topic.clone(), partitions;
+    AlterPartitionReassignmentsRequest.topics: it => it.name.clone(), partitions.partition_index;
+}
+
+// These two have a list of topics for each group or directory, whose place is a part of the name.
+impl PartitionLists for OffsetFetchRequest {
+    fn limit(&mut self) -> Result<()> {
         let mut lists = Vec::new();
-        for topic in request.topics.iter_mut().flatten() {
+        for topic in self.topics.iter_mut().flatten() {
             lists.push(((0, topic.name.clone()), &mut topic.partition_indexes));
         }
-        for (place, group) in request.groups.iter_mut().enumerate() {
+        for (place, group) in self.groups.iter_mut().enumerate() {
             for topic in group.topics.iter_mut().flatten() {
                 lists.push(((place, topic.name.clone()), &mut topic.partition_indexes));
             }
         }
-        return remove_repeated(lists.into_iter(), |number: &i32| *number);
+        remove_repeated(lists.into_iter(), |number: &i32| *number)
     }
-    if let Some(request) = request.downcast_mut::<AlterReplicaLogDirsRequest>() {
+}
+
+impl PartitionLists for AlterReplicaLogDirsRequest {
+    fn limit(&mut self) -> Result<()> {
         let mut lists = Vec::new();
-        for (place, directory) in request.dirs.iter_mut().enumerate() {
+        for (place, directory) in self.dirs.iter_mut().enumerate() {
             for topic in &mut directory.topics {
                 lists.push(((place, topic.name.clone()), &mut topic.partitions));
             }
         }
-        return remove_repeated(lists.into_iter(), |number: &i32| *number);
+        remove_repeated(lists.into_iter(), |number: &i32| *number)
     }
-    Ok(())
 }
 
 /// A list of topics. In some requests it can be null.

@@ -84,7 +84,7 @@ pub(crate) async fn describe_log_dirs(
 
 /// The topic for a change of its replicas, which only an administrator of the cluster may ask for.
 fn administered_topic(call: &Call, name: &str) -> Answer<Topic> {
-    call.authorize(Operation::Administer, Resource::Cluster)?;
+    call.authorize(Operation::Alter, Resource::Cluster)?;
     call.visible_topic(name)
 }
 

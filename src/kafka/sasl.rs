@@ -5,7 +5,6 @@ use crate::kafka::access::{Operation, Resource};
 use crate::kafka::call::{Call, Login, Reply, Session};
 use crate::kafka::codes::{self, Answer, Refusal, outcome};
 use crate::kafka::scram::{self, ClientFirst, Credential, Hash, ITERATIONS};
-use crate::kafka::shares::{Principal, shorten};
 use crate::kafka::users::Users;
 use crate::kafka::wire::alter_user_scram_credentials_request::ScramCredentialUpsertion;
 use crate::kafka::wire::alter_user_scram_credentials_response::AlterUserScramCredentialsResult;
@@ -32,7 +31,7 @@ pub(crate) async fn handshake(
 ) -> Reply<SaslHandshakeResponse> {
     let mut login = call.session.login.lock();
     if !matches!(*login, Login::Awaited) {
-        // The server has no users, or the client has chosen a mechanism before.
+        // The server has no users, or the client has a certificate or has chosen a mechanism before.
         return Reply::Send(message!(SaslHandshakeResponse {
             error_code: codes::ILLEGAL_SASL_STATE
         }));
@@ -88,14 +87,7 @@ pub(crate) fn take_token(session: &Session, token: &[u8]) -> Answer<Bytes> {
     };
     let users = &session.service.users;
     let failed = |user: Option<&str>| {
-        let client = session.client_address;
-        if session
-            .service
-            .warnings
-            .admit(&Principal::stranger(client.ip()))
-        {
-            tracing::warn!(%client, user = ?user.map(shorten), "a login has failed");
-        }
+        session.note_failed_login(user);
         refusal!(
             SASL_AUTHENTICATION_FAILED,
             "Authentication failed: Invalid username or password"
@@ -123,7 +115,9 @@ pub(crate) fn take_token(session: &Session, token: &[u8]) -> Answer<Bytes> {
             (state.user, reply)
         }
     };
-    *login = Login::Done(Some(user.into()));
+    let user = user.into();
+    session.note_login(&user, scram.map_or(PLAIN, Hash::mechanism));
+    *login = Login::Done(Some(user));
     Ok(reply.into())
 }
 
@@ -152,7 +146,7 @@ pub(crate) async fn describe_users(
     request: DescribeUserScramCredentialsRequest,
 ) -> DescribeUserScramCredentialsResponse {
     let all = call
-        .authorize(Operation::Administer, Resource::Cluster)
+        .authorize(Operation::Describe, Resource::Cluster)
         .and_then(|()| Ok(call.service().users.all()?));
     let (error_code, error_message) = outcome(&all);
     let mut response = message!(DescribeUserScramCredentialsResponse {
@@ -216,7 +210,7 @@ pub(crate) async fn alter_users(
     }
     let mut results = Vec::new();
     for (name, changes) in changes {
-        let (error_code, error_message) = outcome(&alter_user(&call, name, &changes).await);
+        let (error_code, error_message) = outcome(&alter_user(&call, name, &changes));
         results.push(message!(AlterUserScramCredentialsResult {
             user: name.into(),
             error_code,
@@ -226,8 +220,8 @@ pub(crate) async fn alter_users(
     message!(AlterUserScramCredentialsResponse { results })
 }
 
-async fn alter_user(call: &Call, name: &str, changes: &[UserChange<'_>]) -> Answer<()> {
-    call.authorize(Operation::Administer, Resource::Cluster)?;
+fn alter_user(call: &Call, name: &str, changes: &[UserChange<'_>]) -> Answer<()> {
+    call.authorize(Operation::Alter, Resource::Cluster)?;
     let users = &call.service().users;
     if !(1..=FIELD_LEN_MAX).contains(&name.len()) {
         refuse!(
@@ -258,8 +252,8 @@ async fn alter_user(call: &Call, name: &str, changes: &[UserChange<'_>]) -> Answ
         let credential = upsertion.map(|it| credential(hash, it)).transpose()?;
         checked.push((hash, credential));
     }
-    users.store(name, &checked)?.await?;
-    tracing::info!(user = ?name, "a client has changed the credentials of a user");
+    users.store(name, &checked)?;
+    call.audit("has changed the credentials of a user", name);
     Ok(())
 }
 

@@ -1,15 +1,18 @@
-//! The listener, and the threads of the connections.
+//! The listeners, and the threads of the connections.
 
 use crate::broker::Broker;
 use crate::kafka::call::{CLOSE_TIMEOUT, Service, Session};
 use crate::kafka::connection;
+use crate::kafka::listener::{Listener, Port, advertisement};
 use crate::kafka::options::KafkaOptions;
 use crate::kafka::shares::{Principal, Shares, shorten};
 use crate::{Error, ErrorKind, Result};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle, Thread};
 use std::time::{Duration, Instant};
 
@@ -25,10 +28,13 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a new connection waits for the end of the one that was closed for it.
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// How often a server takes over what other servers have stored.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
+
 /// Serves a broker to Kafka's clients, until it is dropped.
 ///
-/// It has one thread that accepts connections, and one for each connection. It keeps the broker
-/// open. Dropping it closes the port, answers the requests that have begun, and closes the
+/// It has a thread for each port and each connection, and one or two more. It keeps the broker
+/// open. Dropping it closes the ports, answers the requests that have begun, and closes the
 /// connections. It gives up on requests that take more than five seconds, and at once on fetches
 /// and members that wait for other clients.
 ///
@@ -44,9 +50,65 @@ const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
 /// ```
 #[must_use = "the server stops when it is dropped"]
 pub struct KafkaServer {
-    address: SocketAddr,
+    /// The first one is that of `bind`.
+    ports: Vec<Arc<Port>>,
     connections: Arc<Connections>,
-    acceptor: Option<JoinHandle<()>>,
+    /// In the order of the ports.
+    acceptors: Vec<JoinHandle<()>>,
+    refreshers: Vec<Refresher>,
+}
+
+/// A thread that keeps one of the stored tables up to date, until this is dropped.
+struct Refresher {
+    stop: Option<Sender<()>>,
+    has_ended: Receiver<()>,
+}
+
+type Work = fn(&Service) -> Result<()>;
+
+impl Refresher {
+    /// `store` and `refresh` are called in turns, and `store` is called last.
+    fn start(
+        service: &Arc<Service>,
+        what: &'static str,
+        store: Work,
+        refresh: Work,
+    ) -> Result<Self> {
+        let (stop, stopped) = crossbeam_channel::bounded(0);
+        let (end, has_ended) = crossbeam_channel::bounded(0);
+        let service = service.clone();
+        let repeat = move || {
+            let mut is_failing = false;
+            while stopped.recv_timeout(REFRESH_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                let result = store(&service).and_then(|()| refresh(&service));
+                let error = result.err().filter(|it| it.kind() != ErrorKind::Closed);
+                if let Some(error) = error.as_ref().filter(|_| !is_failing) {
+                    tracing::warn!(%error, "the {what} are not up to date on this server");
+                }
+                is_failing = error.is_some();
+            }
+            // What is not stored only counts for nobody's share.
+            let _ = store(&service);
+            // First, so that the broker is free when the server is gone.
+            drop(service);
+            drop(end);
+        };
+        thread::Builder::new()
+            .name("annals-refresh".into())
+            .spawn(repeat)?;
+        Ok(Self {
+            stop: Some(stop),
+            has_ended,
+        })
+    }
+}
+
+impl Drop for Refresher {
+    fn drop(&mut self) {
+        self.stop = None;
+        // Without a majority, the work can take long.
+        let _ = self.has_ended.recv_timeout(CLOSE_TIMEOUT);
+    }
 }
 
 /// The open connections of a server.
@@ -54,6 +116,8 @@ struct Connections {
     service: Arc<Service>,
     open: Mutex<OpenConnections>,
     has_ended: Condvar,
+    /// Gives the connections their numbers.
+    count: AtomicU64,
 }
 
 /// Strangers and users each share the whole limit among themselves. Where they compete, a stranger
@@ -165,7 +229,91 @@ impl KafkaServer {
 
     /// The address at which the server listens.
     pub fn address(&self) -> SocketAddr {
-        self.address
+        self.ports[0].address
+    }
+
+    /// The address of a further [`Listener`], by its name.
+    pub fn address_of(&self, listener: &str) -> Option<SocketAddr> {
+        let mut further = self.ports[1..].iter();
+        Some(further.find(|port| port.name == listener)?.address)
+    }
+
+    /// Takes the users, the function for permissions and the certificates from new options.
+    ///
+    /// All other options stay as they are. Open connections go on, except those of users who are no
+    /// longer in the options. The new permissions apply from their next request on.
+    ///
+    /// ```
+    /// use annals::kafka::KafkaServer;
+    /// # let broker = annals::Broker::options().open_in_memory()?;
+    ///
+    /// let options = KafkaServer::options().user("alice", "secret");
+    /// let server = options.clone().bind(&broker, "127.0.0.1:0")?;
+    /// server.reload(options.user("bob", "another secret"))?;
+    /// # Ok::<(), annals::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// `InvalidInput` if an option is outside of its limits, if the names of the listeners differ, or
+    /// if TLS or logins would be turned on or off. Nothing has changed then.
+    pub fn reload(&self, options: KafkaOptions) -> Result<()> {
+        options.check()?;
+        let service = &self.connections.service;
+        if options.requires_login() != service.is_login_required {
+            bail!(
+                InvalidInput,
+                "logins can only be turned on or off by a restart"
+            );
+        }
+        let find = |port: &Port| {
+            let mut listeners = options.listeners();
+            let listener = listeners.find(|it| it.name == port.name)?;
+            (listener.tls.is_some() == port.tls.lock().is_some()).then(|| listener.tls.clone())
+        };
+        let found = Option::<Vec<_>>::from_iter(self.ports.iter().map(|port| find(port)));
+        let Some(certificates) = found.filter(|it| it.len() == options.listeners().count()) else {
+            bail!(
+                InvalidInput,
+                "listeners and their TLS can only be added or removed by a restart"
+            );
+        };
+        for (port, tls) in self.ports.iter().zip(certificates) {
+            *port.tls.lock() = tls;
+        }
+        self.publish_certificates();
+        service.gate.set_function(options.authorizer);
+        let removed = service.users.configure(options.passwords);
+        for connection in self.connections.open.lock().all.values() {
+            if (connection.principal.user()).is_some_and(|user| removed.contains(&**user)) {
+                let _ = connection.tcp.shutdown(Shutdown::Both);
+            }
+        }
+        Ok(())
+    }
+
+    fn publish_certificates(&self) {
+        let mut figures = self.connections.service.stats.lock();
+        for port in &self.ports {
+            if let Some(tls) = &*port.tls.lock() {
+                figures.certificates.insert(port.address, tls.validity);
+            }
+        }
+    }
+
+    fn advertisement(&self) -> Result<String> {
+        advertisement(self.ports.iter().map(|port| &**port))
+    }
+
+    /// Asks the other brokers to send no more clients to this server. This does not wait for them.
+    fn withdraw(&self) {
+        let broker = &self.connections.service.broker;
+        let (Ok(leaders), Ok(own)) = (broker.leaders(), self.advertisement()) else {
+            return;
+        };
+        // Another server of this broker may have advertised its address since.
+        if leaders.client_addresses.get(&leaders.this_broker) == Some(&own) {
+            drop(broker.advertise(None));
+        }
     }
 
     /// The number of connections that are open now.
@@ -185,49 +333,76 @@ impl KafkaOptions {
     /// - `InUse`: another program listens at this address.
     /// - `ReadOnly`, `Closed`: the broker cannot write.
     /// - `Unavailable`, `OutcomeUnknown`: the cluster could not be told this server's address.
+    /// - `Corrupt`, `Unavailable`: the stored access control lists cannot be read.
     /// - `Io`: the address cannot be used.
     pub fn bind(self, broker: &Broker, address: impl ToSocketAddrs) -> Result<KafkaServer> {
+        self.check()?;
+        // Before a port is open, so that no client gets in meanwhile.
+        let mut addresses = vec![self.resolve(&self.first, address)?];
+        for listener in &self.further {
+            let resolved = self.resolve(listener, &*listener.address);
+            addresses
+                .push(resolved.map_err(|error| error.at(format!("listener {}", listener.name)))?);
+        }
+        let service = Service::new(broker, self)?;
+        let (mut sockets, mut ports) = (Vec::new(), Vec::new());
+        for (listener, candidates) in service.options.listeners().zip(addresses) {
+            let socket = listen(&candidates)?;
+            ports.push(Arc::new(Port::new(listener, socket.local_addr()?)?));
+            sockets.push(socket);
+        }
+        let open = OpenConnections::new(service.options.connections_max);
+        service.stats.lock().connections_max += open.users.max() as u64;
+        // From here on, dropping the server cleans up after an error.
+        let mut server = KafkaServer {
+            ports,
+            connections: Arc::new(Connections {
+                service: service.clone(),
+                open: Mutex::new(open),
+                has_ended: Condvar::new(),
+                count: AtomicU64::new(0),
+            }),
+            acceptors: Vec::new(),
+            refreshers: Vec::new(),
+        };
+        server.publish_certificates();
+        if broker.is_replicated() {
+            broker.advertise(Some(server.advertisement()?)).wait()?;
+        }
+        let refresh: Work = |it| it.gate.refresh();
+        let lists = Refresher::start(&service, "access control lists", |_| Ok(()), refresh);
+        server.refreshers.push(lists?);
+        if service.is_login_required {
+            let (store, refresh): (Work, Work) = (|it| it.ledger.store(), |it| it.ledger.refresh());
+            // After an error, the thread tries again and warns.
+            let _ = refresh(&service);
+            let shares = Refresher::start(&service, "shares of users", store, refresh);
+            server.refreshers.push(shares?);
+        }
+        for (port, socket) in server.ports.iter().zip(sockets) {
+            let (connections, port) = (server.connections.clone(), port.clone());
+            let thread = thread::Builder::new().name("annals-kafka".into());
+            let acceptor = thread.spawn(move || connections.accept_all(&port, &socket));
+            server.acceptors.push(acceptor?);
+        }
+        Ok(server)
+    }
+
+    /// The addresses that a listener may use.
+    fn resolve(&self, listener: &Listener, address: impl ToSocketAddrs) -> Result<Vec<SocketAddr>> {
         let candidates = address.to_socket_addrs().map_err(|error| {
             let message = "expected an address to listen at, such as 127.0.0.1:9092";
             Error::with_source(ErrorKind::InvalidInput, message, error)
         })?;
-        let candidates: Vec<_> = candidates.collect();
-        // Before the port is open, so that no client gets in meanwhile.
-        candidates
-            .iter()
-            .try_for_each(|address| self.ensure_secure(*address))?;
-        let service = Service::new(broker, self)?;
-        let listener = TcpListener::bind(&*candidates).map_err(|error| {
-            let kind = match error.kind() {
-                std::io::ErrorKind::AddrInUse => ErrorKind::InUse,
-                _ => ErrorKind::Io,
-            };
-            let addresses: Vec<_> = candidates.iter().map(SocketAddr::to_string).collect();
-            Error::with_source(kind, addresses.join(" or "), error)
-        })?;
-        let address = listener.local_addr()?;
-        service.advertise(address)?;
-        let connections = Arc::new(Connections {
-            open: Mutex::new(OpenConnections::new(service.options.connections_max)),
-            service,
-            has_ended: Condvar::new(),
-        });
-        let acceptor = thread::Builder::new().name("annals-kafka".into()).spawn({
-            let connections = connections.clone();
-            move || connections.accept_all(&listener)
-        })?;
-        Ok(KafkaServer {
-            address,
-            connections,
-            acceptor: Some(acceptor),
-        })
+        let check = |address| self.ensure_secure(listener, address).map(|()| address);
+        candidates.map(check).collect()
     }
 
-    fn ensure_secure(&self, address: SocketAddr) -> Result<()> {
+    fn ensure_secure(&self, listener: &Listener, address: SocketAddr) -> Result<()> {
         if self.allows_insecure || address.ip().to_canonical().is_loopback() {
             return Ok(());
         }
-        let missing = match (self.tls.is_some(), !self.passwords.is_empty()) {
+        let missing = match (listener.tls.is_some(), self.requires_login()) {
             (true, true) => return Ok(()),
             (true, false) => "users",
             (false, true) => "TLS",
@@ -241,16 +416,27 @@ impl KafkaOptions {
     }
 }
 
+fn listen(candidates: &[SocketAddr]) -> Result<TcpListener> {
+    TcpListener::bind(candidates).map_err(|error| {
+        let kind = match error.kind() {
+            std::io::ErrorKind::AddrInUse => ErrorKind::InUse,
+            _ => ErrorKind::Io,
+        };
+        let addresses: Vec<_> = candidates.iter().map(SocketAddr::to_string).collect();
+        Error::with_source(kind, addresses.join(" or "), error)
+    })
+}
+
 impl Connections {
-    fn accept_all(self: &Arc<Self>, listener: &TcpListener) {
+    fn accept_all(self: &Arc<Self>, port: &Arc<Port>, listener: &TcpListener) {
         let mut last_warning: Option<Instant> = None;
-        for number in 0.. {
+        loop {
             let accepted = listener.accept();
             if self.service.ensure_open().is_err() {
                 return;
             }
             let started = match accepted {
-                Ok((tcp, client)) => self.start(number, tcp, client),
+                Ok((tcp, client)) => self.start(port, tcp, client),
                 Err(error) => {
                     thread::sleep(ACCEPT_RETRY_DELAY);
                     Err(error.into())
@@ -265,8 +451,9 @@ impl Connections {
         }
     }
 
-    fn start(self: &Arc<Self>, number: u64, tcp: TcpStream, client: SocketAddr) -> Result<()> {
-        let session = Session::new(&self.service, client, tcp.local_addr()?);
+    fn start(self: &Arc<Self>, port: &Arc<Port>, tcp: TcpStream, client: SocketAddr) -> Result<()> {
+        let number = self.count.fetch_add(1, Ordering::Relaxed);
+        let session = Session::new(&self.service, port, client, tcp.local_addr()?);
         let principal = session.principal();
         // Held until the connection is listed, so that its thread cannot remove it earlier.
         let mut open = self.make_room(&principal)?;
@@ -285,6 +472,7 @@ impl Connections {
             is_evicted: false,
         };
         open.insert(number, connection);
+        self.service.stats.lock().open_connections += 1;
         Ok(())
     }
 
@@ -314,7 +502,10 @@ struct Listed(Arc<Connections>, u64);
 impl Listed {
     fn serve(self, tcp: Arc<TcpStream>, session: &Arc<Session>) {
         let (Self(connections, number), client) = (&self, session.client_address);
-        let admit = || connections.open.lock().admit(*number, session.principal());
+        let admit = || {
+            let admitted = connections.open.lock().admit(*number, session.principal());
+            admitted.inspect_err(|_| session.note_limit("connections"))
+        };
         match connection::serve(tcp, session.clone(), &admit) {
             Err(error)
                 if error.kind() != ErrorKind::Closed
@@ -331,7 +522,9 @@ impl Listed {
 impl Drop for Listed {
     fn drop(&mut self) {
         let Self(connections, number) = self;
-        connections.open.lock().remove(*number);
+        let mut open = connections.open.lock();
+        open.remove(*number);
+        connections.service.stats.lock().open_connections -= 1;
         connections.has_ended.notify_all();
     }
 }
@@ -340,18 +533,7 @@ impl Drop for KafkaServer {
     fn drop(&mut self) {
         let connections = &*self.connections;
         connections.service.close();
-        connections.service.withdraw(self.address);
-        // Only a connection ends a call of `accept`. If none can be made, the next client does.
-        let mut address = self.address;
-        match address {
-            SocketAddr::V4(_) if address.ip().is_unspecified() => {
-                address.set_ip(Ipv4Addr::LOCALHOST.into());
-            }
-            SocketAddr::V6(_) if address.ip().is_unspecified() => {
-                address.set_ip(Ipv6Addr::LOCALHOST.into());
-            }
-            _ => {}
-        }
+        self.withdraw();
         let mut open = connections.open.lock();
         let has_ended = &connections.has_ended;
         for how in [Shutdown::Read, Shutdown::Both] {
@@ -362,13 +544,29 @@ impl Drop for KafkaServer {
             has_ended.wait_while_for(&mut open, |open| !open.all.is_empty(), CLOSE_TIMEOUT);
         }
         has_ended.wait_while(&mut open, |open| !open.all.is_empty());
-        drop(open);
-        if let Some(acceptor) = self.acceptor.take()
-            && TcpStream::connect_timeout(&address, Duration::from_secs(5)).is_ok()
-        {
-            let _ = acceptor.join();
+        let mut figures = connections.service.stats.lock();
+        figures.connections_max -= open.users.max() as u64;
+        for port in &self.ports {
+            figures.certificates.remove(&port.address);
+        }
+        drop((figures, open));
+        // Only a connection ends a call of `accept`. If none can be made, the next client does.
+        for (port, acceptor) in self.ports.iter().zip(self.acceptors.drain(..)) {
+            if TcpStream::connect_timeout(&reachable(port.address), CLOSE_TIMEOUT).is_ok() {
+                let _ = acceptor.join();
+            }
         }
     }
 }
 
-debug!(KafkaServer, |server| address: server.address);
+/// An address at which this computer reaches its own listener.
+fn reachable(mut address: SocketAddr) -> SocketAddr {
+    match address {
+        _ if !address.ip().is_unspecified() => {}
+        SocketAddr::V4(_) => address.set_ip(Ipv4Addr::LOCALHOST.into()),
+        SocketAddr::V6(_) => address.set_ip(Ipv6Addr::LOCALHOST.into()),
+    }
+    address
+}
+
+debug!(KafkaServer, |server| address: server.address());

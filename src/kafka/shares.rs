@@ -10,9 +10,8 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The most warnings that clients can cause in [`WARNING_PERIOD`].
-const WARNINGS_MAX: usize = 40;
-const WARNING_PERIOD: Duration = Duration::from_secs(10);
+/// Events are counted for this time.
+const EVENT_PERIOD: Duration = Duration::from_secs(10);
 
 /// The most bytes of a client's text in an event.
 const TEXT_LEN_MAX: usize = 256;
@@ -28,6 +27,13 @@ pub(crate) enum Principal {
 }
 
 impl Principal {
+    pub(crate) fn user(&self) -> Option<&Arc<str>> {
+        match self {
+            Self::User(name) => Some(name),
+            _ => None,
+        }
+    }
+
     pub(crate) fn stranger(address: IpAddr) -> Self {
         Self::Stranger(match address.to_canonical() {
             // A computer can choose the last 64 bits of its address.
@@ -58,20 +64,34 @@ impl Shares {
         self.max
     }
 
-    /// How much more a principal may take. One that holds nothing may take all that is free, or the
-    /// largest requests could never run.
-    pub(crate) fn room(&self, principal: &Principal) -> usize {
-        let free = self.max.saturating_sub(self.total);
-        match self.held.get(principal) {
-            Some(held) if *principal != Principal::Anyone => free.saturating_sub(*held) / 2,
-            _ => free,
+    /// How much more a principal may take.
+    pub(crate) fn share(&self, principal: &Principal) -> usize {
+        let held = self.held.get(principal).copied().unwrap_or(0);
+        match principal {
+            Principal::Anyone => self.free(),
+            _ => self.free().saturating_sub(held) / 2,
         }
     }
 
-    /// Counts an amount above 0, also beyond the principal's room.
+    /// Like [`Shares::share`], for what is held only briefly. A principal that holds nothing may
+    /// take all that is free, or the largest requests could never run.
+    pub(crate) fn room(&self, principal: &Principal) -> usize {
+        match self.held.contains_key(principal) {
+            true => self.share(principal),
+            false => self.free(),
+        }
+    }
+
+    fn free(&self) -> usize {
+        self.max.saturating_sub(self.total)
+    }
+
+    /// Counts an amount, also beyond the principal's room.
     pub(crate) fn take(&mut self, principal: &Principal, amount: usize) {
-        self.total += amount;
-        *self.held.entry(principal.clone()).or_default() += amount;
+        if amount > 0 {
+            self.total += amount;
+            *self.held.entry(principal.clone()).or_default() += amount;
+        }
     }
 
     pub(crate) fn give_back(&mut self, principal: &Principal, amount: usize) {
@@ -84,8 +104,8 @@ impl Shares {
     }
 }
 
-/// Limits the warnings that clients cause, so that they can neither fill the log nor hide each other.
-pub(crate) struct Warnings(Mutex<Period>);
+/// Limits the events that clients cause, so that they can neither fill the log nor hide each other.
+pub(crate) struct EventLimit(Mutex<Period>);
 
 struct Period {
     start: Instant,
@@ -94,26 +114,28 @@ struct Period {
 }
 
 impl Period {
-    fn begin() -> Self {
+    fn begin(count_max: usize) -> Self {
         Self {
             start: Instant::now(),
-            shares: Shares::new(WARNINGS_MAX),
+            shares: Shares::new(count_max),
             left_out: 0,
         }
     }
 }
 
-impl Warnings {
-    pub(crate) fn new() -> Self {
-        Self(Mutex::new(Period::begin()))
+impl EventLimit {
+    /// Admits `count_max` events in each [`EVENT_PERIOD`].
+    pub(crate) fn new(count_max: usize) -> Self {
+        Self(Mutex::new(Period::begin(count_max)))
     }
 
-    /// Counts a warning, and returns whether it may be sent.
+    /// Counts an event, and returns whether it may be sent.
     pub(crate) fn admit(&self, principal: &Principal) -> bool {
         let mut period = self.0.lock();
         let mut left_out = 0;
-        if period.start.elapsed() >= WARNING_PERIOD {
-            left_out = std::mem::replace(&mut *period, Period::begin()).left_out;
+        if period.start.elapsed() >= EVENT_PERIOD {
+            let next = Period::begin(period.shares.max());
+            left_out = std::mem::replace(&mut *period, next).left_out;
         }
         let has_room = period.shares.room(principal) > 0;
         if has_room {
@@ -126,7 +148,7 @@ impl Warnings {
         if left_out > 0 {
             tracing::warn!(
                 count = left_out,
-                "earlier warnings about clients were left out"
+                "earlier events about clients were left out"
             );
         }
         has_room
@@ -167,10 +189,10 @@ mod tests {
 
     #[test]
     fn one_stranger_does_not_hide_the_warnings_about_another() {
-        let warnings = Warnings::new();
+        let warnings = EventLimit::new(40);
         let [first, second] = [1, 2].map(|last| Principal::stranger([10, 0, 0, last].into()));
         let count = (0..1000).filter(|_| warnings.admit(&first)).count();
-        assert_eq!(count, WARNINGS_MAX / 2);
+        assert_eq!(count, 20);
         assert!(warnings.admit(&second));
         assert_eq!(shorten(&"€".repeat(1000)).len(), TEXT_LEN_MAX - 1);
     }

@@ -3,8 +3,8 @@
 use crate::kafka::access::{Operation, Resource};
 use crate::kafka::call::Call;
 use crate::kafka::codes::{Answer, code, outcome};
-
 use crate::kafka::leaders::ClusterView;
+use crate::kafka::quotas::{claim_partitions, ensure_topic_size};
 use crate::kafka::wire::create_partitions_request::CreatePartitionsTopic;
 use crate::kafka::wire::create_partitions_response::CreatePartitionsTopicResult;
 use crate::kafka::wire::create_topics_request::CreatableTopic;
@@ -70,7 +70,7 @@ fn create_topic(
     wanted: &CreatableTopic,
 ) -> Answer<CreatableTopicResult> {
     let (name, cluster) = (wanted.name.as_str(), call.cluster());
-    call.authorize(Operation::Administer, Resource::Topic(name))?;
+    call.authorize(Operation::Create, Resource::Topic(name))?;
     if request.topics.len() > CREATED_TOPICS_MAX {
         refuse!(
             POLICY_VIOLATION,
@@ -87,9 +87,10 @@ fn create_topic(
     let options = config.to_options()?;
     let topic_id = if request.validate_only {
         call.broker().check_new_topic(name)?;
+        ensure_topic_size(call, partitions)?;
         Uuid::ZERO
     } else {
-        to_uuid(call.broker().create_topic(name, options)?.id())
+        to_uuid(create(call, name, options)?.id())
     };
     let configs = TopicConfig::describe(options, defaults, replica_count).map(|entry| {
         message!(CreatableTopicConfigs {
@@ -105,6 +106,16 @@ fn create_topic(
         replication_factor: replica_count.try_into().unwrap_or(i16::MAX),
         configs: Some(configs.collect()),
     }))
+}
+
+/// Creates a topic for a client that has the permission.
+pub(crate) fn create(call: &Call, name: &str, options: TopicOptions) -> Answer<Topic> {
+    // A claim for a topic that exists would change its owner.
+    call.broker().check_new_topic(name)?;
+    let _claims = claim_partitions(call, name, 0, options.partitions)?;
+    let topic = call.broker().create_topic(name, options)?;
+    call.audit("has created a topic", name);
+    Ok(topic)
 }
 
 /// The count of partitions that a client wants, if it says so. Also checks its wish for replicas.
@@ -168,12 +179,14 @@ pub(crate) async fn delete_topics(
 ) -> DeleteTopicsResponse {
     let delete = |(name, topic_id): (Option<StrBytes>, Uuid)| {
         let topic = match &name {
-            Some(name) => call.topic(name, Operation::Administer),
+            Some(name) => call.topic(name, Operation::Delete),
             None => call.topic_by_id(topic_id),
         };
         let deleted = topic.clone().and_then(|topic| {
-            call.authorize(Operation::Administer, Resource::Topic(topic.name()))?;
-            Ok(call.broker().delete_topic(topic.name())?)
+            call.authorize(Operation::Delete, Resource::Topic(topic.name()))?;
+            call.broker().delete_topic(topic.name())?;
+            call.audit("has deleted a topic", topic.name());
+            Ok(())
         });
         let (error_code, error_message) = outcome(&deleted);
         let (name, topic_id) = topic.map_or((name, topic_id), |topic| {
@@ -219,7 +232,7 @@ fn grow_topic(
     request: &CreatePartitionsRequest,
     wanted: &CreatePartitionsTopic,
 ) -> Answer<()> {
-    let topic = call.topic(&wanted.name, Operation::Administer)?;
+    let topic = call.topic(&wanted.name, Operation::Alter)?;
     let (present, count) = (
         topic.partition_count(),
         wanted.count.try_into().unwrap_or(0),
@@ -244,10 +257,14 @@ fn grow_topic(
         }
     }
     let grow = |options: TopicOptions| options.partitions(count);
+    grow(topic.options()).check()?;
     if request.validate_only {
-        return Ok(grow(topic.options()).check()?);
+        return ensure_topic_size(call, count);
     }
-    Ok(call.broker().alter_topic(topic.name(), grow)?)
+    let _claims = claim_partitions(call, topic.name(), present, count)?;
+    call.broker().alter_topic(topic.name(), grow)?;
+    call.audit("has added partitions to a topic", topic.name());
+    Ok(())
 }
 
 pub(crate) async fn delete_records(
@@ -256,7 +273,7 @@ pub(crate) async fn delete_records(
 ) -> DeleteRecordsResponse {
     let mut response = DeleteRecordsResponse::default();
     for wanted in request.topics {
-        let topic = call.topic(&wanted.name, Operation::Administer);
+        let topic = call.topic(&wanted.name, Operation::Delete);
         let mut partitions = Vec::new();
         for wanted in &wanted.partitions {
             let start = match &topic {
@@ -289,5 +306,13 @@ async fn delete_before(call: &Call, topic: &Topic, wanted: &DeleteRecordsPartiti
         Err(_) if wanted.offset == ALL => end,
         _ => refuse!(OFFSET_OUT_OF_RANGE, "the log ends at offset {end}"),
     };
-    Ok(partition.delete_records(before)?)
+    let (old_start, start) = (
+        partition.log_start_offset(),
+        partition.delete_records(before)?,
+    );
+    if start > old_start {
+        let place = format_args!("{} before offset {start}", partition.id());
+        call.audit("has deleted records", place);
+    }
+    Ok(start)
 }

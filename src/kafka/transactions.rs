@@ -5,8 +5,8 @@
 
 use crate::ErrorKind;
 use crate::coordinator::{
-    Commit, CommitEntry, CommitKind, Origin, ProducerEpoch, Status, TransactionAction,
-    TransactionState,
+    Command, Commit, CommitEntry, CommitKind, Coordinator, Origin, Pool, ProducerEpoch, Status,
+    TransactionAction, TransactionCommand, TransactionState,
 };
 use crate::error::Reason;
 use crate::group::LogRecords;
@@ -15,7 +15,9 @@ use crate::kafka::call::Call;
 use crate::kafka::codes::{self, Answer, code};
 use crate::kafka::coordination::{Coordination, GroupCall, ensure_instance, to_refusal};
 use crate::kafka::heartbeats::compile;
+use crate::kafka::ledger::{Claim, Limit};
 use crate::kafka::offsets::{SentOffset, find_partition, prepare_entry};
+use crate::kafka::quotas::{claim, claim_for_transaction};
 use crate::kafka::wire::add_partitions_to_txn_response::{
     AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
 };
@@ -39,6 +41,9 @@ use std::time::Duration;
 
 /// The longest wait of a batch for this broker to catch up with the coordinator.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The most transactional ids that one command forgets.
+const FORGOTTEN_IDS_MAX: usize = 500;
 
 /// Kafka's names of the states. It also knows the last two, which never occur here.
 const STATE_NAMES: [&str; 8] = [
@@ -81,9 +86,47 @@ impl<'a> ProducerCall<'a> {
     /// Returns when the change is applied and durable.
     async fn submit(&self, action: TransactionAction) -> Answer<()> {
         let broker = self.coordination.call.broker();
+        let _claims = claim_for_transaction(self.coordination.call, &self.id, &action)?;
         let change = broker.change_transaction(&self.id, action, Some(self.coordination.epoch));
         self.coordination.run(change).await?;
         broker.sync_transaction(&self.id).map_err(to_refusal)
+    }
+
+    /// Claims a new id for the user. If the user has its share, its longest idle ids are forgotten.
+    ///
+    /// The coordinator does the same at its own limit, but with the ids of all users.
+    async fn claim_id(&self) -> Answer<Option<Claim<'a>>> {
+        const LIMIT: Limit = Limit::Coordinator(Pool::TransactionalIds);
+        let Coordination { call, groups, .. } = &self.coordination;
+        let is_new = groups.read_transactions(|all| all.get(&self.id).is_none());
+        let claim = || claim(call, LIMIT, Some(self.id.clone()), is_new.into());
+        let (refusal, Some(user)) = (claim(), call.user()) else {
+            return Ok(None);
+        };
+        let Err(refusal) = refusal else {
+            return refusal;
+        };
+        let ledger = &call.service().ledger;
+        let mut idle = groups.read(Coordinator::idle_ids);
+        ledger.retain_owned(LIMIT, user, &mut idle);
+        if idle.is_empty() || call.cluster().leaders().has_old_servers {
+            // A user without ids has to get one, even if the coordinator forgets others for it.
+            let mut unfinished = groups.read_transactions(|all| {
+                Vec::from_iter(all.unfinished().map(|(id, _)| id.clone()))
+            });
+            ledger.retain_owned(LIMIT, user, &mut unfinished);
+            return if unfinished.is_empty() {
+                Ok(None)
+            } else {
+                Err(refusal)
+            };
+        }
+        idle.truncate(FORGOTTEN_IDS_MAX.min(idle.len().div_ceil(10)));
+        let forget = Command::Transaction(TransactionCommand::Forget(idle));
+        self.coordination.submit(forget).await?;
+        ledger.forget_measurement(LIMIT);
+        // The user has fewer ids than before, even if that is still more than its share.
+        Ok(claim().ok().flatten())
     }
 }
 
@@ -102,7 +145,9 @@ pub(crate) async fn init_transactional_id(
     request: &InitProducerIdRequest,
 ) -> (i16, Option<ProducerEpoch>) {
     let init = async {
-        let ProducerCall { coordination, id } = ProducerCall::begin(call, id).await?;
+        let producer = ProducerCall::begin(call, id).await?;
+        let _claim = producer.claim_id().await?;
+        let ProducerCall { coordination, id } = producer;
         let current = match (request.producer_id, request.producer_epoch) {
             (-1, -1) => None,
             (id @ 0.., epoch @ 0..) => Some(ProducerEpoch { id, epoch }),

@@ -7,16 +7,15 @@
 use crate::Result;
 use crate::broker::Broker;
 use crate::kafka::scram::{Credential, Hash, secret_bytes};
-use crate::kafka::stored::StoredTable;
-use crate::receipt::Receipt;
-use crate::record::Record;
+use crate::kafka::stored::{Change, StoredTable};
 use crate::topic::USERS_TOPIC;
-use std::collections::BTreeMap;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) type Credentials = BTreeMap<(String, Hash), Credential>;
 
 pub(crate) struct Users {
-    configured: Credentials,
+    configured: Mutex<Credentials>,
     stored: StoredTable,
     /// Salts are derived from this, so that a user who does not exist has a constant one, too.
     salt_key: [u8; 32],
@@ -24,29 +23,33 @@ pub(crate) struct Users {
 
 impl Users {
     pub(crate) fn new(broker: &Broker, passwords: BTreeMap<String, String>) -> Result<Self> {
-        let mut users = Self {
-            configured: Credentials::new(),
+        let users = Self {
+            configured: Mutex::default(),
             stored: StoredTable::new(broker, USERS_TOPIC),
             salt_key: secret_bytes()?,
         };
-        for (name, password) in passwords {
-            for hash in Hash::ALL {
-                let credential =
-                    Credential::from_password(hash, &password, users.salt(&name, hash));
-                users.configured.insert((name.clone(), hash), credential);
-            }
-        }
+        users.configure(passwords);
         Ok(users)
     }
 
-    pub(crate) fn is_login_required(&self) -> bool {
-        !self.configured.is_empty()
+    /// Replaces the users of the options. Returns the names of those that are gone.
+    pub(crate) fn configure(&self, passwords: BTreeMap<String, String>) -> BTreeSet<String> {
+        let mut new = Credentials::new();
+        for (name, password) in &passwords {
+            for hash in Hash::ALL {
+                let credential = Credential::from_password(hash, password, self.salt(name, hash));
+                new.insert((name.clone(), hash), credential);
+            }
+        }
+        let old = std::mem::replace(&mut *self.configured.lock(), new);
+        let names = old.into_keys().map(|(name, _)| name);
+        names.filter(|name| !passwords.contains_key(name)).collect()
     }
 
     /// Whether the user is from the options. No client can change such a user.
     pub(crate) fn is_configured(&self, name: &str) -> bool {
         let key = (name.to_owned(), Hash::Sha256);
-        self.configured.contains_key(&key)
+        self.configured.lock().contains_key(&key)
     }
 
     fn salt(&self, name: &str, hash: Hash) -> Vec<u8> {
@@ -55,7 +58,7 @@ impl Users {
 
     /// The user's credential for one hash function, if there is one.
     pub(crate) fn find(&self, name: &str, hash: Hash) -> Result<Option<Credential>> {
-        if let Some(credential) = self.configured.get(&(name.to_owned(), hash)) {
+        if let Some(credential) = self.configured.lock().get(&(name.to_owned(), hash)) {
             return Ok(Some(credential.clone()));
         }
         let found = self
@@ -80,26 +83,18 @@ impl Users {
             .stored
             .read(|table| table.iter().filter_map(entry).collect())?;
         let mut all: Credentials = stored.unwrap_or_default();
-        all.extend(self.configured.clone());
+        all.extend(self.configured.lock().clone());
         Ok(all)
     }
 
-    /// Sets or removes credentials of a user, all or none of them.
-    pub(crate) fn store(
-        &self,
-        name: &str,
-        changes: &[(Hash, Option<Credential>)],
-    ) -> Result<Receipt> {
-        let encode = |it| serde_json::to_vec(it).expect("numbers fit into JSON");
-        let entries: Vec<_> = changes
-            .iter()
-            .map(|(hash, credential)| (key(name, *hash), credential.as_ref().map(encode)))
-            .collect();
-        let records = entries.iter().map(|(key, value)| match value {
-            Some(value) => Record::new(value).key(key),
-            None => Record::tombstone().key(key),
+    /// Sets or removes credentials of a user, all or none of them. Blocks until that is durable.
+    pub(crate) fn store(&self, name: &str, changes: &[(Hash, Option<Credential>)]) -> Result<()> {
+        let encode = |it: &Credential| serde_json::to_vec(it).expect("numbers fit into JSON");
+        let changes = changes.iter().map(|(hash, credential)| Change {
+            key: key(name, *hash),
+            value: credential.as_ref().map(encode),
         });
-        Ok(self.stored.partition()?.append(records))
+        self.stored.store(&Vec::from_iter(changes))
     }
 }
 

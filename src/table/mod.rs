@@ -214,6 +214,12 @@ impl<T: ?Sized> Table<T> {
         Ok(())
     }
 
+    /// The sum of the offsets up to which the partitions were read. It grows with each change.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn progress(&self) -> u64 {
+        self.partitions.iter().map(Part::position).sum()
+    }
+
     /// Reads all partitions, in the two rounds that [`part`] explains.
     fn catch_up(parts: &mut [Part<T>], update: &mut Update<'_, T>) -> Result<Progress> {
         update.begin_first_round();

@@ -147,6 +147,11 @@ impl<T: ?Sized> Part<T> {
         &self.values
     }
 
+    #[cfg(feature = "kafka")]
+    pub(super) fn position(&self) -> u64 {
+        self.reader.next_offset()
+    }
+
     pub(super) fn start(&self) -> u64 {
         self.start
     }

@@ -3,7 +3,8 @@
 use crate::errors::refused;
 use crate::process::{Run, on, run};
 use crate::support::TempDir;
-use annals::{Broker, Record, Result, TopicOptions};
+use annals::client::{ClientOptions, Mechanism};
+use annals::{Broker, ErrorKind, Record, Result, TopicOptions};
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -225,4 +226,160 @@ fn a_broker_that_waits_for_its_peers_ends_at_a_signal() {
     assert!(status_line(&server.address("http"), "/ready").contains("503"));
     server.signal("TERM");
     assert_eq!(server.wait().code, Some(0));
+}
+
+fn get(address: &str, path: &str, header: &str) -> String {
+    let mut stream = TcpStream::connect(address).unwrap();
+    write!(stream, "GET {path} HTTP/1.0\r\n{header}\r\n").unwrap();
+    std::io::read_to_string(stream).unwrap()
+}
+
+impl Server {
+    /// Reads the log up to a line with this text, and returns all that it has read.
+    fn await_event(&mut self, text: &str) -> String {
+        let (stderr, mut log) = (self.child.stderr.as_mut().unwrap(), Vec::new());
+        while !log.ends_with(b"\n") || !String::from_utf8_lossy(&log).contains(text) {
+            let mut byte = [0];
+            stderr.read_exact(&mut byte).unwrap();
+            log.extend(byte);
+        }
+        String::from_utf8(log).unwrap()
+    }
+}
+
+#[test]
+fn users_change_at_a_signal_and_their_acts_are_events_and_metrics() -> Result<()> {
+    let dir = TempDir::new();
+    let config = dir.join("annals.toml");
+    let ports = "listen = '127.0.0.1:0'\nhttp = '127.0.0.1:0'\nmetrics = '127.0.0.1:0'\n";
+    let write = |users: &str| fs::write(&config, format!("{ports}{users}"));
+    write("[users.a]\npassword = 'b'\nadmin = true")?;
+    let mut server = Server::start(&mut on(
+        &dir.join("data"),
+        &format!("serve --config {}", config.display()),
+    ));
+    let [metrics, kafka, console] = ["http", "kafka", "http"].map(|it| server.address(it));
+    let connect = |user, password| {
+        let options = ClientOptions::new().login(Mechanism::ScramSha256, user, password);
+        options.connect(&kafka)
+    };
+    // This is "a:b".
+    let topics = || get(&console, "/topics", "authorization: Basic YTpi\r\n");
+    assert!(status_line(&console, "/topics").contains("401"));
+    connect("a", "b")?.create_topic("orders", TopicOptions::new())?;
+    assert!(topics().contains("orders"));
+    assert_eq!(
+        connect("shop", "c").unwrap_err().kind(),
+        ErrorKind::PermissionDenied
+    );
+
+    for wrong in ["[users.a", ""] {
+        write(wrong)?;
+        server.signal("HUP");
+        server.await_event("the server keeps its");
+        connect("a", "b")?;
+    }
+    write(
+        "[users.a]\npassword = 'new'\nadmin = true\n[users.shop]\npassword = 'c'\nread = ['orders']",
+    )?;
+    server.signal("HUP");
+    server.await_event("were read again");
+    assert!(topics().contains("401"));
+    let denied = connect("shop", "c")?.delete_topic("orders");
+    assert_eq!(denied.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    connect("a", "new")?.delete_topic("orders")?;
+
+    let log = server.await_event("has deleted a topic");
+    for event in [
+        ["has logged in", r#"user="shop""#],
+        ["access was denied", r#"user="shop""#],
+        ["has deleted a topic", r#"user="a""#],
+    ] {
+        assert!(
+            log.lines()
+                .any(|line| event.iter().all(|it| line.contains(it))),
+            "{event:?}: {log}"
+        );
+    }
+    let text = get(&metrics, "/metrics", "");
+    for line in [
+        r#"annals_kafka_request_duration_seconds_count{api="CreateTopics"} 1"#,
+        r#"annals_kafka_errors_total{api="DeleteTopics",code="29"} 1"#,
+        r#"annals_kafka_denials_total{user="shop"} 1"#,
+        r#"annals_kafka_logins_total{result="failure"} 1"#,
+    ] {
+        assert!(text.lines().any(|it| it == line), "{line}: {text}");
+    }
+    Ok(())
+}
+
+#[cfg(feature = "cluster")]
+#[test]
+fn a_broker_from_a_file_takes_renewed_certificates_without_a_signal() -> Result<()> {
+    let dir = TempDir::new();
+    let (data, config) = (dir.join("data"), dir.join("annals.toml"));
+    fs::create_dir(dir.join("tls"))?;
+    let install = |owner: &str| {
+        ["ca", "cert", "key"].into_iter().try_for_each(|name| {
+            let from = format!("tests/certificates/{owner}/{name}.pem");
+            fs::copy(from, dir.join(format!("tls/{name}.pem"))).map(drop)
+        })
+    };
+    install("cluster")?;
+    let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    let settings = format!(
+        "listen = '127.0.0.1:0'\nmetrics = '127.0.0.1:0'\n[broker]\noffsets_retention = '7d'\n\
+         [tls]\ncertificate = 'tls/cert.pem'\nkey = 'tls/key.pem'\n\
+         [cluster]\nbroker = '1@{address}'\nrack = 'east'\ntls = 'tls'"
+    );
+    fs::write(&config, settings)?;
+    run(&data, &format!("cluster found 1@{address}")).ok();
+    let mut server = Server::start(&mut on(
+        &data,
+        &format!("serve --config {}", config.display()),
+    ));
+    let [metrics, kafka] = ["http", "kafka"].map(|it| server.address(it));
+
+    install("renewed")?;
+    server.await_event("were read again");
+    let described = run(
+        &data,
+        &format!("cluster describe {address} --tls tests/certificates/renewed"),
+    );
+    assert!(described.ok().contains("east"));
+    let trusted =
+        annals::client::ClientTls::from_pem(fs::read("tests/certificates/renewed/ca.pem")?)?;
+    ClientOptions::new().tls(trusted).connect(&kafka)?;
+    let text = get(&metrics, "/metrics", "");
+    for name in ["annals_cluster_certificate", "annals_kafka_certificate"] {
+        let value = |ending: &str| {
+            let line = text
+                .lines()
+                .find(|it| it.starts_with(&format!("{name}_{ending}{{")));
+            line.unwrap()
+                .rsplit(' ')
+                .next()
+                .unwrap()
+                .parse::<u64>()
+                .unwrap()
+        };
+        assert!(value("valid_seconds") > 86_400 && value("due") == 0);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_server_with_a_partition_that_has_stopped_exits() -> Result<()> {
+    let dir = TempDir::new();
+    let data = dir.join("data");
+    let mut server = Server::start(&mut on(&data, "serve --kafka 127.0.0.1:0 --log off"));
+    let client = Broker::connect(server.address("kafka"))?;
+    let log = client
+        .create_topic("orders", TopicOptions::new())?
+        .partition(0)?;
+    log.append([Record::new("41")]).wait()?;
+    fs::remove_dir_all(data.join("orders/0"))?;
+    let _unconfirmed = log.append([Record::new("42")]);
+    refused("stopped", server.wait());
+    Ok(())
 }

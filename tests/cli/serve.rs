@@ -37,11 +37,12 @@ fn call(stream: &mut TcpStream, key: u8, body: &[u8]) -> Vec<u8> {
 #[test]
 fn the_documented_file_gives_settings_and_rights() {
     let dir = TempDir::new();
-    let page = include_str!("../../docs/kafka.md");
+    let page = include_str!("../../docs/server.md");
     let file = page.split("```toml").nth(1).unwrap().split("```").next();
-    let (start, rest) = file.unwrap().split_once("[tls]").unwrap();
-    let without_tls = [start, &rest[rest.find("[users").unwrap()..]].concat();
-    fs::write(dir.join("kafka.toml"), without_tls).unwrap();
+    // The test has no certificates, and needs free ports.
+    let parts = file.unwrap().split("\n\n");
+    let kept = parts.filter(|part| !part.contains("tls]") && !part.starts_with("metrics"));
+    fs::write(dir.join("kafka.toml"), Vec::from_iter(kept).join("\n")).unwrap();
     fs::write(dir.join("operator.password"), "from a file\n").unwrap();
     let data = dir.join("data");
     let serve = format!("serve --config {}", dir.join("kafka.toml").display());
@@ -75,7 +76,9 @@ fn the_documented_file_gives_settings_and_rights() {
         }
     }
     let viewer = annals::Broker::open_read_only(&data).unwrap();
-    assert_eq!(viewer.topics().unwrap(), ["any", "shop.carts"]);
+    let mut topics = viewer.topics().unwrap();
+    topics.retain(|name| name != "__kafka_owners");
+    assert_eq!(topics, ["any", "shop.carts"]);
     assert_eq!(viewer.topic("any").unwrap().partition_count(), 4);
     let other = dir.join("other");
     refused("address", run(&other, &format!("serve --kafka {address}")));
@@ -89,20 +92,22 @@ fn a_mistake_in_the_file_is_named_and_changes_nothing() {
         ("\nlisen = 'x'", "line 2: unknown field `lisen`"),
         ("[users.a]\npassword = hunter2", "line 2"),
         (
-            "[users.a]\npassword = 'hunter2'",
-            "users.a: the user may do nothing",
-        ),
-        (
-            "[users.a]\nadmin = true",
+            "[users.a]\npassword = 'hunter2'\npassword_file = 'a'",
             "users.a: expected either password",
         ),
+        ("[users.a]\nadmin = true", "nobody can log in"),
+        (
+            "http = '127.0.0.1:0'\n[users.a]\npassword = 'hunter2'",
+            "the console needs a user",
+        ),
+        ("[broker]\ndisk_bytes_max = 'much'", "line 2"),
         ("[users.a]\nread = ['*.logs']", "only at its end"),
         (
             "[topic_defaults]\nretention = 'soon'",
             "topic_defaults.retention",
         ),
         ("[topic_defaults]\ncolour = 1", "topic_defaults.colour"),
-        ("[limits]\nidle_max = '5'", "limits.idle_max"),
+        ("[limits]\nidle_max = '5'", "line 2"),
         ("[tls]\ncertificate = 'none.pem'\nkey = 'k'", "none.pem"),
     ] {
         fs::write(&path, text).unwrap();

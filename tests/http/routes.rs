@@ -1,6 +1,7 @@
 //! What the routes return.
 
 use crate::{broker, json, request, serve, support};
+use crate::{exchange, mount};
 use annals::disk::SimDisk;
 use annals::{Broker, Compaction, Header, Maintenance, Partition, Record, Timestamp, TopicOptions};
 use serde_json::Value;
@@ -571,4 +572,33 @@ fn the_keys_of_users_are_never_shown_and_a_port_for_metrics_shows_no_record() {
     for path in ["/metrics", "/alive", "/ready"] {
         assert_eq!(crate::request(metrics, path).0, 200);
     }
+}
+
+#[test]
+fn a_login_guards_all_routes_but_the_probes() {
+    let console = annals::http::Console::new(broker());
+    let address = mount(
+        console
+            .login(|name, password| (name, password) == ("a", "b:c"))
+            .router(),
+    );
+    let status = |path: &str, header: &str| {
+        exchange(
+            address,
+            &format!("GET /log{path} HTTP/1.1\r\nhost: localhost\r\n{header}"),
+        )
+        .0
+    };
+    for path in ["", "/topics", "/metrics", "/records?topic=orders"] {
+        // These are "a:b", and "a:b:c".
+        for wrong in [
+            "",
+            "authorization: Basic YTpi\r\n",
+            "authorization: Bearer YTpiOmM=\r\n",
+        ] {
+            assert_eq!(status(path, wrong), 401);
+        }
+        assert_eq!(status(path, "authorization: Basic YTpiOmM=\r\n"), 200);
+    }
+    assert_eq!([status("/alive", ""), status("/ready", "")], [200; 2]);
 }

@@ -3,10 +3,10 @@
 use crate::client::*;
 use crate::groups::{self, Classic, committed};
 use crate::transactions::{NO_MEMBER, Producer, settled_count};
-use crate::{admin, wait_for};
+use crate::{admin, rights, wait_for};
 use annals::cluster::{Cluster, Inbox, Lane, MemoryNetwork, Transport};
 use annals::disk::SimDisk;
-use annals::kafka::KafkaServer;
+use annals::kafka::{KafkaServer, Listener};
 use annals::{Broker, Result};
 use kafka_wire::metadata_response::MetadataResponsePartition;
 use kafka_wire::*;
@@ -576,5 +576,98 @@ fn a_removed_broker_serves_no_client() -> Result<()> {
     assert!(is_served());
     first.remove(2)?;
     wait_for("the refusal", || (!is_served()).then_some(()));
+    Ok(())
+}
+
+#[test]
+fn access_control_lists_apply_on_all_brokers() {
+    let three = Three::start(3);
+    let denial = rights::create((rights::TOPIC, "orders"), "*", rights::DENY, rights::ALL);
+    assert_eq!(three.client(1).call(3, denial).results[0].error_code, 0);
+    for (code, asked) in [(29, 2), (0, 3)] {
+        for number in 1..=3 {
+            let mut client = three.client(number);
+            wait_for("the lists", || {
+                (client.topic("orders").error_code == code).then_some(())
+            });
+        }
+        let deleted = three.client(asked).call(3, rights::delete("orders"));
+        assert_eq!(
+            deleted.filter_results[0].matching_acls.len(),
+            usize::from(code != 0)
+        );
+    }
+}
+
+#[test]
+fn a_client_is_sent_to_the_listeners_with_the_name_of_its_own() {
+    let mut three = Three::start(1);
+    three.servers.clear();
+    for (broker, number) in three.brokers.iter().zip(1..) {
+        let outer = Listener::new("outer", "127.0.0.1:0").advertise(format!("outer{number}:9093"));
+        let options = KafkaServer::options().listener(outer);
+        three
+            .servers
+            .push(options.bind(broker, "127.0.0.1:0").unwrap());
+    }
+    let hosts = |address| {
+        wait_for("all addresses", || {
+            let brokers = Client::connect(address)
+                .call(12, metadata("orders"))
+                .brokers;
+            let hosts = brokers.into_iter().map(|it| it.host.into_string());
+            Some(Vec::from_iter(hosts)).filter(|it| it.len() == 3)
+        })
+    };
+    let outer = three.servers[2].address_of("outer").unwrap();
+    assert_eq!(hosts(outer), ["outer1", "outer2", "outer3"]);
+    assert_eq!(hosts(three.servers[2].address()), ["127.0.0.1"; 3]);
+}
+
+#[test]
+fn the_catalog_applies_other_commands_while_a_large_topic_comes_and_goes() -> Result<()> {
+    let three = Three::start(1);
+    let (broker, root) = (&three.brokers[0], three.disks[0].root());
+    // The count of entries in the directory that has no name yet, or no longer.
+    let unnamed_count = || {
+        let name = root
+            .names()
+            .ok()?
+            .into_iter()
+            .find(|it| it.starts_with("~topic-"))?;
+        Some(root.open_directory(&name).ok()?.names().ok()?.len())
+    };
+    let change_beside_commits = |change: &(dyn Fn() -> Result<()> + Sync)| {
+        std::thread::scope(|scope| {
+            let (thread, mut commit_count) = (scope.spawn(change), 0);
+            while !thread.is_finished() {
+                let before = unnamed_count();
+                broker
+                    .reset_group_offsets("g", [(("orders", 0), 0)])
+                    .unwrap();
+                commit_count += u32::from(before.is_some() && unnamed_count().is_some());
+            }
+            assert!(commit_count >= 2, "{commit_count} commits");
+            thread.join().unwrap()
+        })
+    };
+    let options = annals::TopicOptions::new().partitions(4000);
+    change_beside_commits(&|| broker.create_topic("large", options).map(drop))?;
+    broker.alter_topic("large", |it| it.partitions(4250))?;
+    for number in [0, 3999, 4249] {
+        broker
+            .topic("large")?
+            .partition(number)?
+            .append([annals::Record::new("x")])
+            .wait()?;
+    }
+    broker.create_topic("Large", options).unwrap_err();
+    change_beside_commits(&|| broker.delete_topic("large"))?;
+    for disk in &three.disks {
+        let is_left = |name: &String| name == "large" || name.starts_with("~topic-");
+        wait_for("the removal", || {
+            (!disk.root().names().ok()?.iter().any(is_left)).then_some(())
+        });
+    }
     Ok(())
 }

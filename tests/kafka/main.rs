@@ -12,7 +12,9 @@ mod cluster;
 mod frames;
 mod groups;
 mod records;
+mod rights;
 mod security;
+mod shares;
 mod transactions;
 mod versions;
 

@@ -2,7 +2,7 @@
 
 use crate::client::*;
 use crate::{Fixture, admin};
-use annals::kafka::{KafkaOptions, Operation, Resource, ServerTls};
+use annals::kafka::{KafkaOptions, Listener, Operation, Resource, ServerTls};
 use annals::{Broker, ErrorKind};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -11,11 +11,12 @@ use kafka_wire::alter_user_scram_credentials_request::{
 };
 use kafka_wire::*;
 use ring::{digest, hmac, pbkdf2};
-use rustls::pki_types::{CertificateDer, pem::PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 
-fn with_alice() -> KafkaOptions {
+pub fn with_alice() -> KafkaOptions {
     KafkaOptions::new().user("alice", "secret")
 }
 
@@ -42,7 +43,7 @@ fn plain(client: &mut Client<impl Read + Write>, token: &str) -> Result<(), i16>
     exchange(client, token).map(drop)
 }
 
-fn logged_in(fixture: &Fixture, user: &str) -> Client {
+pub fn logged_in(fixture: &Fixture, user: &str) -> Client {
     let mut client = fixture.client();
     plain(&mut client, &format!("\0{user}\0secret")).unwrap();
     client
@@ -225,10 +226,10 @@ fn a_user_can_do_only_what_the_program_allows() {
         writer.call(0, add_user("mallory")).results[0].error_code,
     ];
     assert_eq!(codes, [31; 4]);
-    assert_eq!(fixture.broker.topics().unwrap(), ["hidden", "orders"]);
+    assert_eq!(alice.topic_names(), ["hidden", "orders"]);
 }
 
-fn add_user(name: &str) -> AlterUserScramCredentialsRequest {
+pub fn add_user(name: &str) -> AlterUserScramCredentialsRequest {
     let upsertion = message!(ScramCredentialUpsertion {
         name: name.into(),
         mechanism: 2,
@@ -398,4 +399,97 @@ fn a_user_who_announces_large_requests_blocks_no_batch_of_another() {
     let _hoarders = Vec::from_iter((0..8).map(announce));
     let response = logged_in(&fixture, "bob").produce("orders", 0, large_batch(100_000));
     assert_eq!(response, (0, 0));
+}
+
+type TlsClient = Client<rustls::StreamOwned<rustls::ClientConnection, TcpStream>>;
+
+/// A client that trusts the authority of `trusted`, and has the certificate of `owner`.
+fn tls_client(address: SocketAddr, trusted: &str, owner: Option<&str>) -> TlsClient {
+    let certificate = |name: String| CertificateDer::from_pem_slice(&pem(&name)).unwrap();
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(certificate(format!("{trusted}/ca"))).unwrap();
+    #[allow(deprecated, reason = "the server uses this provider")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let builder = rustls::ClientConfig::builder_with_provider(provider);
+    let builder = builder.with_safe_default_protocol_versions().unwrap();
+    let builder = builder.with_root_certificates(roots);
+    let config = match owner {
+        None => builder.with_no_client_auth(),
+        Some(owner) => {
+            let key = PrivateKeyDer::from_pem_slice(&pem(&format!("{owner}/key"))).unwrap();
+            let chain = vec![certificate(format!("{owner}/cert"))];
+            builder.with_client_auth_cert(chain, key).unwrap()
+        }
+    };
+    let state = rustls::ClientConnection::new(config.into(), "127.0.0.1".try_into().unwrap());
+    Client::over(rustls::StreamOwned::new(
+        state.unwrap(),
+        Client::connect(address).stream,
+    ))
+}
+
+fn is_refused(mut client: Client<impl Read + Write>) -> bool {
+    client.send(12, &metadata("orders"));
+    client.is_closed()
+}
+
+#[test]
+fn a_certificate_names_its_user_and_leaves_no_other_port_open() {
+    let tls = tls().client_authority(pem("cluster/ca")).unwrap();
+    let options = KafkaOptions::new().listener(Listener::new("secure", "127.0.0.1:0").tls(tls));
+    let options =
+        options.authorize(|it| it.user == Some("broker") && it.operation == Operation::Write);
+    for options in [options.clone(), options.user("alice", "secret")] {
+        let fixture = Fixture::with(options);
+        let address = fixture.server.address_of("secure").unwrap();
+        let mut client = tls_client(address, "cluster", Some("cluster"));
+        assert_eq!(client.produce("orders", 0, large_batch(100_000)), (0, 0));
+        assert_eq!(client.fetch("orders", 0, 0).error_code, 29);
+        assert!(is_refused(tls_client(address, "cluster", Some("stranger"))));
+        assert!(is_refused(tls_client(address, "cluster", None)));
+        assert!(is_refused(fixture.client()));
+    }
+}
+
+#[test]
+fn a_reload_changes_users_rights_and_certificates() -> annals::Result<()> {
+    let secure = |tls| Listener::new("secure", "127.0.0.1:0").tls(tls);
+    let fixture = Fixture::with(with_alice().user("bob", "secret").listener(secure(tls())));
+    let address = fixture.server.address_of("secure").unwrap();
+    let [mut alice, bob] = ["alice", "bob"].map(|user| logged_in(&fixture, user));
+
+    let renewed = ServerTls::from_pem(pem("renewed/cert"), pem("renewed/key"))?;
+    let options = KafkaOptions::new().listener(secure(renewed));
+    let read_only = options
+        .clone()
+        .authorize(|it| it.operation == Operation::Read);
+    // Without users, the server would be open to all.
+    for wrong in [
+        read_only.clone(),
+        with_alice(),
+        read_only.clone().user("alice", "new").tls(tls()),
+    ] {
+        assert_eq!(
+            fixture.server.reload(wrong).unwrap_err().kind(),
+            ErrorKind::InvalidInput
+        );
+    }
+    assert_eq!(alice.produce("orders", 0, batch()).0, 0);
+    plain(&mut tls_client(address, "cluster", None), "\0bob\0secret").unwrap();
+
+    fixture.server.reload(read_only.user("alice", "new"))?;
+    assert_eq!(alice.produce("orders", 0, batch()).0, 29);
+    assert_eq!(alice.fetch("orders", 0, 0).error_code, 0);
+    assert!(is_refused(bob));
+    for (token, expected) in [
+        ("\0alice\0new", Ok(())),
+        ("\0alice\0secret", Err(58)),
+        ("\0bob\0secret", Err(58)),
+    ] {
+        assert_eq!(
+            plain(&mut tls_client(address, "renewed", None), token),
+            expected
+        );
+    }
+    Ok(())
 }

@@ -4,28 +4,44 @@
 
 use crate::client::*;
 use crate::transactions;
-use crate::{Fixture, admin, groups};
+use crate::{Fixture, admin, groups, rights};
 use kafka_wire::*;
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 
 /// Sends each version of an API, and removes it from the advertised ones.
-struct Tour {
-    fixture: Fixture,
+struct Tour<'a> {
+    fixture: &'a Fixture,
     left: BTreeMap<i16, (i16, i16)>,
+    visits: Vec<Visit>,
 }
 
-impl Tour {
+/// One request, and the `Debug` form of its response.
+pub struct Visit {
+    pub request_name: &'static str,
+    pub version: i16,
+    pub topic: &'static str,
+    pub response: String,
+}
+
+impl Tour<'_> {
     /// `request` gets the version, and the name of a topic that exists or of one that does not.
-    fn visit<R: RequestResponsePair>(&mut self, request: impl Fn(i16, &str) -> R) {
+    fn visit<R: RequestResponsePair<Response: Debug>>(&mut self, request: impl Fn(i16, &str) -> R) {
         let (first, last) = self.left.remove(&R::API_KEY.value()).unwrap();
         for version in first.max(R::SUPPORTED_VERSIONS.min().value())..=last {
             for name in ["orders", "no such topic"] {
-                self.fixture.client().call(version, request(version, name));
+                let response = self.fixture.client().call(version, request(version, name));
+                self.visits.push(Visit {
+                    request_name: R::NAME,
+                    version,
+                    topic: name,
+                    response: format!("{response:?}"),
+                });
             }
         }
     }
 
-    fn visit_default<R: RequestResponsePair + Default>(&mut self) {
+    fn visit_default<R: RequestResponsePair<Response: Debug> + Default>(&mut self) {
         self.visit(|_, _| R::default());
     }
 }
@@ -33,12 +49,21 @@ impl Tour {
 #[test]
 fn each_advertised_version_is_answered() {
     let fixture = Fixture::new();
+    visit_all(&fixture, &fixture);
+}
+
+/// Sends each version of each request to `fixture`. `open` has the same broker, and allows all.
+pub fn visit_all(fixture: &Fixture, open: &Fixture) -> Vec<Visit> {
     let advertised = fixture.client().call(3, ApiVersionsRequest::default());
     let range =
         |api: api_versions_response::ApiVersion| (api.api_key, (api.min_version, api.max_version));
     let left = advertised.api_keys.into_iter().map(range).collect();
-    let id = fixture.client().topic("orders").topic_id;
-    let mut tour = Tour { fixture, left };
+    let id = open.client().topic("orders").topic_id;
+    let mut tour = Tour {
+        fixture,
+        left,
+        visits: Vec::new(),
+    };
     // librdkafka 2.0 compresses only if this is so.
     assert_eq!(tour.left[&0].0, 0);
 
@@ -76,7 +101,9 @@ fn each_advertised_version_is_answered() {
     tour.visit(|version, name| match version {
         ..6 => admin::delete(&format!("{name}{version}")),
         6.. => message!(DeleteTopicsRequest {
-            topics: vec![Default::default()]
+            topics: vec![message!(delete_topics_request::DeleteTopicState {
+                name: (name == "orders").then(|| "orders6".into())
+            })]
         }),
     });
     tour.visit(|version, name| admin::grow(name, 3 + i32::from(version)));
@@ -188,14 +215,42 @@ fn each_advertised_version_is_answered() {
     tour.visit_default::<HeartbeatRequest>();
     tour.visit_default::<LeaveGroupRequest>();
     tour.visit_default::<ApiVersionsRequest>();
-    tour.visit_default::<DescribeProducersRequest>();
+    tour.visit(|_, name| {
+        let topic = message!(describe_producers_request::TopicRequest {
+            name: name.into(),
+            partition_indexes: vec![0],
+        });
+        message!(DescribeProducersRequest {
+            topics: vec![topic]
+        })
+    });
     tour.visit_default::<DescribeClusterRequest>();
-    tour.visit_default::<DescribeTopicPartitionsRequest>();
-    tour.visit_default::<AlterReplicaLogDirsRequest>();
+    tour.visit(|_, name| {
+        let topic = message!(describe_topic_partitions_request::TopicRequest { name: name.into() });
+        message!(DescribeTopicPartitionsRequest {
+            topics: vec![topic]
+        })
+    });
+    tour.visit(|_, name| {
+        let topic = message!(alter_replica_log_dirs_request::AlterReplicaLogDirTopic {
+            name: name.into(),
+            partitions: vec![0],
+        });
+        let directory = message!(alter_replica_log_dirs_request::AlterReplicaLogDir {
+            topics: vec![topic]
+        });
+        message!(AlterReplicaLogDirsRequest {
+            dirs: vec![directory]
+        })
+    });
     tour.visit_default::<ListPartitionReassignmentsRequest>();
     tour.visit_default::<SaslHandshakeRequest>();
     tour.visit_default::<SaslAuthenticateRequest>();
     tour.visit_default::<DescribeUserScramCredentialsRequest>();
-    tour.visit_default::<AlterUserScramCredentialsRequest>();
+    tour.visit(|_, _| crate::security::add_user("bob"));
+    tour.visit(|_, _| rights::create((rights::TOPIC, "wages"), "bob", rights::DENY, rights::ALL));
+    tour.visit(|_, _| rights::describe(None));
+    tour.visit(|_, _| rights::delete("wages"));
     assert_eq!(tour.left, BTreeMap::new(), "these APIs need a visit");
+    tour.visits
 }

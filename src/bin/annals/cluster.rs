@@ -8,6 +8,7 @@ use super::failure::{
     Outcome, UNHEALTHY, WRONG_CLUSTER, advice_for_cause, missing, warn,
 };
 use super::output::{Listing, Output, cell};
+use super::serve::file::File;
 use super::serve::{Listeners, Server};
 use super::values::{parse_bytes, parse_duration, show_bytes};
 use annals::cluster::{Cluster, ClusterDescription, Remote, ReplicaDescription, Tls};
@@ -16,11 +17,14 @@ use annals::{Broker, BrokerOptions, Cause, Error, ErrorKind};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::thread;
 use std::time::Duration;
 use std::{fmt, fs};
+
+/// The files of the authority, the broker and its key.
+const CERTIFICATE_FILES: [&str; 3] = ["ca.pem", "cert.pem", "key.pem"];
 
 /// How often the console learns what a starting broker is waiting for.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
@@ -160,7 +164,7 @@ impl FromStr for Place {
 }
 
 /// A broker that `annals serve` runs.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub struct Member {
     /// Run a broker of a cluster. It has this number, and the others reach it at this address.
     #[arg(long = "cluster", value_name = "NUMBER@ADDRESS")]
@@ -179,7 +183,7 @@ pub struct Member {
 }
 
 /// The options of a broker in a cluster.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 #[group(id = "cluster_settings")]
 pub struct Settings {
     /// The name of the cluster. A broker with an empty directory refuses to join a cluster with
@@ -205,25 +209,65 @@ pub struct Settings {
 }
 
 impl Member {
-    pub fn membership(&self) -> Option<Membership<'_>> {
-        Some(Membership {
-            place: self.broker.as_ref()?,
-            peers: &self.peers,
-            settings: &self.settings,
-        })
+    /// Takes from the file what the command line does not say. `None`: the broker works alone.
+    pub fn with_file(self, file: &File) -> Result<Option<Membership>, String> {
+        let (section, given) = (file.cluster.clone(), self.settings);
+        let stored = section.broker.as_deref().map(str::parse).transpose();
+        let stored = stored.map_err(|error| format!("cluster.broker: {error}"))?;
+        let Some(place) = self.broker.or(stored) else {
+            if section != Default::default() {
+                return Err("cluster: expected `broker`, or the option --cluster".into());
+            }
+            return Ok(None);
+        };
+        let tls = section.tls.map(|path| file.resolve(&path));
+        Ok(Some(Membership {
+            place,
+            peers: match self.peers.is_empty() {
+                true => section.peers,
+                false => self.peers,
+            },
+            settings: Settings {
+                cluster_name: given.cluster_name.or(section.name),
+                rack: given.rack.or(section.rack),
+                listen: given.listen.or(section.listen),
+                round_trip_max: (given.round_trip_max).or(section.round_trip_max.map(|it| it.0)),
+                reserved_bytes: (given.reserved_bytes).or(section.reserved_bytes.map(|it| it.0)),
+                certificates: Certificates {
+                    tls: given.certificates.tls.or(tls),
+                },
+            },
+        }))
     }
 }
 
 /// How a server takes part in its cluster.
-pub struct Membership<'a> {
-    place: &'a Place,
-    peers: &'a [String],
-    settings: &'a Settings,
+pub struct Membership {
+    place: Place,
+    peers: Vec<String>,
+    settings: Settings,
+}
+
+/// The cluster of a broker that runs.
+pub struct Joined {
+    pub cluster: Cluster,
+    /// What the broker uses, and where that comes from.
+    tls: Option<Tls>,
+    certificates: Certificates,
+}
+
+impl Joined {
+    pub fn reload_certificates(&self) -> Outcome {
+        if let (Some(used), Some(renewed)) = (&self.tls, self.certificates.read()?) {
+            used.replace(&renewed);
+        }
+        Ok(())
+    }
 }
 
 impl Settings {
-    fn cluster(&self, Place(number, address): &Place) -> Outcome<Cluster> {
-        let mut cluster = match self.certificates.read()? {
+    fn cluster(&self, Place(number, address): &Place, tls: Option<Tls>) -> Cluster {
+        let mut cluster = match tls {
             None => Cluster::tcp(*number, address),
             Some(tls) => Cluster::tls(*number, address, tls),
         };
@@ -242,11 +286,16 @@ impl Settings {
         if let Some(bytes) = self.reserved_bytes {
             cluster = cluster.reserved_bytes(bytes);
         }
-        Ok(cluster)
+        cluster
     }
 }
 
-impl Membership<'_> {
+impl Membership {
+    pub fn certificate_paths(&self) -> impl Iterator<Item = PathBuf> {
+        let directory = self.settings.certificates.tls.iter();
+        directory.flat_map(|it| CERTIFICATE_FILES.map(|name| it.join(name)))
+    }
+
     /// Where the broker listens for other brokers, if they need no certificate.
     pub fn unprotected_address(&self) -> Option<&str> {
         let address = self.settings.listen.as_ref().unwrap_or(&self.place.1);
@@ -256,15 +305,17 @@ impl Membership<'_> {
     /// Opens the broker, however long that takes. `startup` hears what it is waiting for.
     pub fn open(
         &self,
-        data: &DataDirectory,
+        path: &Path,
+        options: &BrokerOptions,
         startup: &Startup,
         out: &mut Output,
-    ) -> Outcome<(Broker, Cluster)> {
-        let (path, mut has_tried) = (data.path()?, false);
+    ) -> Outcome<(Broker, Joined)> {
+        let (certificates, mut has_tried) = (self.settings.certificates.clone(), false);
         let opened = loop {
-            let cluster = self.settings.cluster(self.place)?;
-            let cluster = cluster.peers(self.peers).require_peers();
-            let options = BrokerOptions::new().cluster(cluster.clone());
+            let tls = certificates.read()?;
+            let cluster = self.settings.cluster(&self.place, tls.clone());
+            let cluster = cluster.peers(&self.peers).require_peers();
+            let options = options.clone().cluster(cluster.clone());
             let opened = thread::scope(|scope| {
                 let opening = scope.spawn(|| options.open(path));
                 while !opening.is_finished() {
@@ -276,7 +327,16 @@ impl Membership<'_> {
                 opening.join()
             });
             let error = match opened.unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
-                Ok(broker) => break (broker, cluster),
+                Ok(broker) => {
+                    break (
+                        broker,
+                        Joined {
+                            cluster,
+                            tls,
+                            certificates,
+                        },
+                    );
+                }
                 Err(error) => error,
             };
             match error.kind() {
@@ -291,7 +351,7 @@ impl Membership<'_> {
                 _ => return Err(not_opened(error)),
             }
         };
-        let Place(number, address) = self.place;
+        let Place(number, address) = &self.place;
         writeln!(out, "broker {number} runs at {address}")?;
         out.flush()?;
         Ok(opened)
@@ -307,7 +367,7 @@ fn not_opened(error: Error) -> Failure {
     }
 }
 
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub struct Certificates {
     /// Encrypt the connections between brokers, and trust only those with a certificate. The
     /// directory has the files ca.pem, cert.pem and key.pem.
@@ -326,7 +386,8 @@ impl Certificates {
                 Failure::new(CERTIFICATES, format_args!("{}: {error}", path.display()))
             })
         };
-        let tls = Tls::from_pem(read("ca.pem")?, read("cert.pem")?, read("key.pem")?);
+        let [authority, certificate, key] = CERTIFICATE_FILES.map(read);
+        let tls = Tls::from_pem(authority?, certificate?, key?);
         Ok(Some(tls.map_err(|error| {
             Failure::new(
                 CERTIFICATES,
@@ -355,6 +416,14 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
             certificates,
         } => {
             let cluster = certificates.connect(address)?.describe()?;
+            // This is no failure, or it would hold up the restart that brings a new certificate.
+            for broker in cluster.brokers.iter().filter(|it| it.is_certificate_due) {
+                let hours = broker.certificate_valid_for.unwrap_or_default().as_secs() / 3600;
+                let number = broker.number;
+                warn(format_args!(
+                    "the certificate of broker {number} has {hours} hours left: renew it"
+                ));
+            }
             let (mut problems, count) = (cluster.problems(), cluster.tolerated_failures());
             if count == 0 {
                 problems.push("the cluster cannot lose a broker".to_owned());
@@ -373,23 +442,21 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
             settings,
             listeners,
         } => {
-            // Otherwise a wrong address would bootstrap a new cluster.
-            settings.certificates.connect(address)?.describe()?;
-            let membership = Some(Membership {
-                place: broker,
-                peers: std::slice::from_ref(address),
-                settings,
-            });
-            let server = Server {
-                listeners,
-                data,
-                must_exist: false,
-                membership,
-            };
+            let mut server = Server::new(listeners, data)?;
+            server.join(Member {
+                broker: Some(broker.clone()),
+                peers: vec![address.clone()],
+                settings: (**settings).clone(),
+            })?;
+            if let Some(Membership { settings, .. }) = &server.membership {
+                // A wrong address fails at once, and not after the timeout of a start.
+                settings.certificates.connect(address)?.describe()?;
+            }
+            server.must_exist = false;
             server.run(out)?;
         }
         Command::Found { broker, settings } => {
-            let cluster = settings.cluster(broker)?;
+            let cluster = settings.cluster(broker, settings.certificates.read()?);
             if let Err(error) = data.options().open(data.path()?).and_then(|it| it.close()) {
                 return Err(match error.cause() {
                     Some(Cause::OpenedWithoutCluster { path }) => {
@@ -481,6 +548,7 @@ struct BrokerRow {
     round_trip_seconds: Option<f64>,
     free_bytes: Option<u64>,
     is_full: bool,
+    certificate_valid_seconds: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -520,6 +588,7 @@ impl From<ClusterDescription> for Description {
             round_trip_seconds: broker.round_trip.map(|time| time.as_secs_f64()),
             free_bytes: broker.free_bytes,
             is_full: broker.is_full,
+            certificate_valid_seconds: broker.certificate_valid_for.map(|time| time.as_secs()),
         });
         let shards = cluster.all_shards().map(|shard| ShardRow {
             number: shard.number,

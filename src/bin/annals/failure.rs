@@ -200,7 +200,7 @@ pub const BROKERS: Advice = Advice(
 pub const CERTIFICATES: Advice = Advice(1, "see in docs/cluster.md how to make certificates");
 pub const SERVER_SETTINGS: Advice = Advice(
     2,
-    "see the settings in docs/kafka.md, and the options with `annals serve --help`",
+    "see the settings in docs/server.md, and the options with `annals serve --help`",
 );
 pub const RESOURCES: Advice = Advice(1, "check the limits on threads, files and memory");
 pub const EMPTY_DIRECTORY: Advice = Advice(
@@ -212,7 +212,6 @@ pub const NO_PEERS: Advice = Advice(
     2,
     "name the other brokers with --peers; to begin a new cluster with one broker, first run `annals cluster found`",
 );
-#[cfg(feature = "cluster")]
 pub const STOPPED: Advice = Advice(
     1,
     "remove the cause and start the broker again; see \"Runbook\" in docs/cluster.md",

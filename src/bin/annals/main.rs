@@ -227,27 +227,37 @@ struct DataDirectory {
     )]
     path: Option<PathBuf>,
 
-    /// How records are written to files.
+    /// How records are written to files [default: automatic].
     #[arg(
         long,
         value_name = "MODE",
-        default_value = "automatic",
         global = true,
         hide_short_help = true,
         help_heading = "All commands"
     )]
-    write_mode: WriteMode,
+    write_mode: Option<WriteMode>,
 
     #[command(flatten)]
     bootstrap: Bootstrap,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, ValueEnum, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
 enum WriteMode {
     /// Through mapped memory where this is safe, otherwise by system calls.
+    #[default]
     Automatic,
     /// By system calls.
     Pwrite,
+}
+
+impl From<WriteMode> for disk::WriteMode {
+    fn from(mode: WriteMode) -> Self {
+        match mode {
+            WriteMode::Automatic => Self::Automatic,
+            WriteMode::Pwrite => Self::SystemCalls,
+        }
+    }
 }
 
 impl DataDirectory {
@@ -279,11 +289,7 @@ impl DataDirectory {
     }
 
     fn options(&self) -> BrokerOptions {
-        let mode = match self.write_mode {
-            WriteMode::Automatic => disk::WriteMode::Automatic,
-            WriteMode::Pwrite => disk::WriteMode::SystemCalls,
-        };
-        Broker::options().write_mode(mode)
+        Broker::options().write_mode(self.write_mode.unwrap_or_default().into())
     }
 
     /// Opens the directory for writing, and creates it if it does not exist.

@@ -1,20 +1,24 @@
 //! `annals serve`: a server for Kafka's clients, a console for the browser, metrics for Prometheus,
 //! and a broker of a cluster.
 
-mod file;
+pub mod file;
+mod reload;
 mod signals;
 
 #[cfg(feature = "cluster")]
-use super::cluster::{self, Membership};
-use super::failure::{ADDRESS, EMPTY_DIRECTORY, Failure, Outcome, RESOURCES, SERVER_SETTINGS};
+use super::cluster::{Member, Membership};
+use super::failure::{
+    ADDRESS, EMPTY_DIRECTORY, Failure, Outcome, RESOURCES, SERVER_SETTINGS, STOPPED,
+};
 use super::output::Output;
 use super::{DataDirectory, stderr, system, wrong_usage};
 use annals::http::{Console, Host, Startup};
 use annals::kafka::{KafkaOptions, KafkaServer};
-use annals::{Broker, ErrorKind};
+use annals::{Broker, BrokerOptions, ErrorKind};
 use clap::{ArgGroup, Args, ValueEnum};
-use file::Config;
-use signals::StopSignal;
+use file::{File, Security};
+use reload::{Admins, Watched};
+use signals::Signals;
 use std::io::Write;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
@@ -24,7 +28,7 @@ use tokio::net::TcpListener;
 
 const DEFAULT_KAFKA_ADDRESS: &str = "127.0.0.1:9092";
 
-/// How often a server checks that its broker can go on.
+/// How often a server checks that its broker can go on, and looks for new certificates.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
@@ -37,12 +41,12 @@ pub struct Options {
     must_exist: bool,
     #[cfg(feature = "cluster")]
     #[command(flatten)]
-    member: cluster::Member,
+    member: Member,
 }
 
 /// The ports of a server, apart from that of its cluster.
-#[derive(Args, Debug)]
-#[command(group(ArgGroup::new("web").args(["http", "metrics"]).multiple(true)))]
+#[derive(Args, Clone, Debug)]
+#[command(group(ArgGroup::new("web").args(["http", "metrics", "config"]).multiple(true)))]
 pub struct Listeners {
     /// Where to serve Kafka's clients [default: 127.0.0.1:9092, unless there is a console or a
     /// cluster].
@@ -51,7 +55,8 @@ pub struct Listeners {
     /// Where Kafka's clients reach this server, if that is another address.
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// A TOML file with the settings, the certificate and the users for Kafka's clients.
+    /// A TOML file with settings, certificates and users. Options on the command line replace those
+    /// in the file.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Let other computers reach these ports although they are not protected [default: kafka].
@@ -63,8 +68,8 @@ pub struct Listeners {
     )]
     #[arg(num_args = 0..=1, default_missing_value = "kafka")]
     allow_insecure: Vec<Port>,
-    /// Where to serve the console, which shows all records without a login. Port 0 takes any free
-    /// port.
+    /// Where to serve the console, which shows all records. It asks for the login of an admin if the
+    /// file has users. Port 0 takes any free port.
     #[arg(long, value_name = "ADDRESS")]
     http: Option<SocketAddr>,
     /// Where to serve /metrics, /alive and /ready, without any records.
@@ -83,7 +88,7 @@ pub struct Listeners {
 enum Port {
     /// That for Kafka's clients, without TLS or users.
     Kafka,
-    /// That of the console.
+    /// That of the console, without users.
     Console,
     /// That for the other brokers, without --tls, although Kafka's clients have to log in.
     Cluster,
@@ -91,12 +96,13 @@ enum Port {
 
 const EXAMPLES: &str = "Examples:
   annals serve
-  annals serve --config kafka.toml --metrics 0.0.0.0:8471 --must-exist
+  annals serve --config annals.toml --metrics 0.0.0.0:8471 --must-exist
   annals serve --http 127.0.0.1:8470
   annals serve --cluster 1@10.0.0.1:7400 --peers 10.0.0.2:7400,10.0.0.3:7400 --tls certificates
 
 At SIGTERM or Ctrl-C, the server hands its leaders over, answers the requests that have begun, and
-exits with 0. Killing it loses nothing that was acknowledged.
+exits with 0. Killing it loses nothing that was acknowledged. At SIGHUP, it reads its users, passwords
+and certificates again.
 
 With only --http, the command only reads, and works while another process has the directory open
 for writing.
@@ -105,62 +111,102 @@ With --cluster (feature `cluster`), it runs a broker. Start the first ones at th
 a machine of its own. /alive and /ready answer while it waits for the others.";
 
 pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome {
-    let server = Server {
-        listeners: &options.listeners,
-        data,
-        must_exist: options.must_exist,
-        #[cfg(feature = "cluster")]
-        membership: options.member.membership(),
-    };
+    let mut server = Server::new(&options.listeners, data)?;
+    server.must_exist |= options.must_exist;
+    #[cfg(feature = "cluster")]
+    server.join(options.member.clone())?;
     server.run(out)
 }
 
-/// What a server is to do.
+/// What a server is to do, by its command line and its file.
 pub struct Server<'a> {
-    pub listeners: &'a Listeners,
-    pub data: &'a DataDirectory,
+    listeners: Listeners,
+    data: &'a DataDirectory,
+    /// As it was at the start.
+    file: File,
     pub must_exist: bool,
     #[cfg(feature = "cluster")]
-    pub membership: Option<Membership<'a>>,
+    pub membership: Option<Membership>,
 }
 
-/// The broker of a server.
+/// The broker of a server, and what can change while it runs.
 struct Running {
     broker: Broker,
     #[cfg(feature = "cluster")]
-    cluster: Option<annals::cluster::Cluster>,
+    cluster: Option<super::cluster::Joined>,
+    kafka: Option<KafkaServer>,
+    /// As it was at the last reload that has succeeded.
+    file: File,
+    admins: Admins,
 }
 
-impl Server<'_> {
+fn wrong_settings(error: impl std::fmt::Display) -> Failure {
+    Failure::new(SERVER_SETTINGS, error)
+}
+
+impl<'a> Server<'a> {
+    pub fn new(listeners: &Listeners, data: &'a DataDirectory) -> Outcome<Self> {
+        let file = listeners.config.as_deref().map(File::read).transpose();
+        let file = file.map_err(wrong_settings)?.unwrap_or_default();
+        let mut listeners = listeners.clone();
+        listeners.kafka = listeners.kafka.or(file.listen.clone());
+        listeners.http = listeners.http.or(file.http);
+        listeners.metrics = listeners.metrics.or(file.metrics);
+        (listeners.allow_host).extend(file.hosts().map_err(wrong_settings)?);
+        Ok(Self {
+            listeners,
+            data,
+            must_exist: file.must_exist,
+            file,
+            #[cfg(feature = "cluster")]
+            membership: None,
+        })
+    }
+
+    /// Makes the server a broker of a cluster, if the command line or the file says so.
+    #[cfg(feature = "cluster")]
+    pub fn join(&mut self, member: Member) -> Outcome {
+        let membership = member.with_file(&self.file);
+        self.membership = membership.map_err(|error| wrong_settings(self.file.blame(error)))?;
+        Ok(())
+    }
+
     /// Serves until a signal comes, or until the broker cannot go on.
     pub fn run(&self, out: &mut Output) -> Outcome {
         let lacking = |error| Failure::new(RESOURCES, error);
         stderr::start_queue().map_err(lacking)?;
-        let signal = StopSignal::listen().map_err(lacking)?;
+        let signals = Signals::listen().map_err(lacking)?;
         system::raise_open_files_limit();
+        let mut certificates = Watched::new(self.certificate_paths(&self.file));
         // First, so that a mistake changes nothing.
-        let config = self.listeners.read_config()?;
-        self.check_ports(config.has_users)?;
-        let kafka = self.kafka(config);
+        let security = self.file.load().map_err(wrong_settings)?;
+        self.check_ports(&security)?;
+        let kafka = self.kafka(security.kafka);
         let is_writing = kafka.is_some() || self.is_member();
         self.check_directory(is_writing)?;
 
         let (console, startup) = Console::starting();
         let hosts = self.listeners.allow_host.iter().cloned();
-        let console = hosts.fold(console, Console::allow_host);
+        let mut console = hosts.fold(console, Console::allow_host);
         // A broker may wait long for the others, and probes need an answer meanwhile.
         if let Some(address) = self.listeners.metrics {
             serve_http(console.clone().metrics_only(), address, "metrics", out)?;
+        }
+        let admins = Admins::default();
+        admins.set(security.admins);
+        if self.file.has_logins() {
+            let admins = admins.clone();
+            console = console.login(move |name, password| admins.has(name, password));
         }
         let mut console_address = self.listeners.http;
         if let Some(address) = console_address.take_if(|_| self.is_member()) {
             serve_http(console.clone(), address, "", out)?;
         }
-        let running = self.open(is_writing, &startup, out)?;
-        signal.defer();
-        let kafka = kafka
-            .map(|(address, options)| serve_kafka(&running.broker, &address, options, out))
-            .transpose()?;
+        let mut running = self.open(is_writing, admins, &startup, out)?;
+        signals.defer();
+        if let Some((address, options)) = kafka {
+            running.kafka = Some(self.serve_kafka(&running.broker, &address, options, out)?);
+        }
         startup.finish(running.broker.clone());
         if let Some(address) = console_address {
             serve_http(console, address, "", out)?;
@@ -170,10 +216,41 @@ impl Server<'_> {
         }
 
         let mut outcome = Ok(());
-        while outcome.is_ok() && !signal.wait(CHECK_INTERVAL) {
+        while outcome.is_ok() && !signals.wait_for_stop(CHECK_INTERVAL) {
+            if signals.take_reload() {
+                self.reload_file(&mut running);
+                certificates = Watched::new(self.certificate_paths(&running.file));
+            } else if certificates.has_changed() {
+                running.reload(running.file.clone());
+            }
             outcome = running.ensure_alive();
         }
-        outcome.and(running.close(kafka))
+        outcome.and(running.close())
+    }
+
+    fn reload_file(&self, running: &mut Running) {
+        let file = self.listeners.config.as_deref().map(File::read).transpose();
+        let file = file.map(Option::unwrap_or_default).unwrap_or_else(|error| {
+            tracing::error!(%error, "the file was not read again, so the server keeps its users");
+            running.file.clone()
+        });
+        if self.file.needs_restart(&file) {
+            tracing::warn!(
+                "only users and certificates are read again: other changes need a restart"
+            );
+        }
+        running.reload(file);
+    }
+
+    fn certificate_paths(&self, file: &File) -> Vec<PathBuf> {
+        let paths = file.certificate_paths().into_iter();
+        #[cfg(feature = "cluster")]
+        let paths = paths.chain(
+            self.membership
+                .iter()
+                .flat_map(Membership::certificate_paths),
+        );
+        paths.collect()
     }
 
     fn is_member(&self) -> bool {
@@ -184,8 +261,8 @@ impl Server<'_> {
     }
 
     /// The address and the options of the Kafka server, if one is to run.
-    fn kafka(&self, config: Config) -> Option<(String, KafkaOptions)> {
-        let (listeners, mut options) = (self.listeners, config.options);
+    fn kafka(&self, mut options: KafkaOptions) -> Option<(String, KafkaOptions)> {
+        let listeners = &self.listeners;
         if let Some(address) = &listeners.advertise {
             options = options.advertise(address);
         }
@@ -194,10 +271,10 @@ impl Server<'_> {
             options = options.allow_insecure();
         }
         let has_other_task = listeners.http.is_some() || self.is_member();
-        match listeners.kafka.clone().or(config.listen) {
+        match listeners.kafka.clone() {
             Some(address) => Some((address, options)),
             None if !has_other_task => Some((DEFAULT_KAFKA_ADDRESS.into(), options)),
-            None if listeners.config.is_some()
+            None if self.file.concerns_kafka()
                 || listeners.advertise.is_some()
                 || allows_insecure =>
             {
@@ -211,12 +288,10 @@ impl Server<'_> {
     }
 
     /// Refuses ports that strangers could use. The library checks that for Kafka's clients.
-    fn check_ports(&self, has_users: bool) -> Outcome {
+    fn check_ports(&self, security: &Security) -> Outcome {
+        let has_users = self.file.has_logins();
         let check = |port, name, address: &str, risk| {
-            let resolved = address.to_socket_addrs();
-            let is_local =
-                resolved.is_ok_and(|mut all| all.all(|it| it.ip().to_canonical().is_loopback()));
-            if !is_local && !self.listeners.allow_insecure.contains(&port) {
+            if !is_local(address) && !self.listeners.allow_insecure.contains(&port) {
                 let message = format!(
                     "other computers can reach {address}, and {risk}. Protect it, listen on \
                      127.0.0.1, or accept the risk with --allow-insecure={name}"
@@ -228,9 +303,22 @@ impl Server<'_> {
             }
             Ok(())
         };
-        if let Some(address) = self.listeners.http {
-            let risk = "the console shows all records without a login, unlike --metrics";
-            check(Port::Console, "console", &address.to_string(), risk)?;
+        match self.listeners.http.map(|address| address.to_string()) {
+            Some(address) if !has_users => {
+                let risk = "the console shows all records, and has no login without users";
+                check(Port::Console, "console", &address, risk)?;
+            }
+            Some(_) if security.admins.is_empty() => {
+                let mistake = "the console needs a user with `admin = true` and a password";
+                return Err(wrong_settings(self.file.blame(mistake.into())));
+            }
+            Some(address) if !is_local(&address) => {
+                tracing::warn!(
+                    address,
+                    "the console encrypts neither its login nor the records"
+                );
+            }
+            _ => {}
         }
         #[cfg(feature = "cluster")]
         if has_users
@@ -270,73 +358,128 @@ impl Server<'_> {
         not(feature = "cluster"),
         allow(unused_variables, reason = "only a cluster waits")
     )]
-    fn open(&self, is_writing: bool, startup: &Startup, out: &mut Output) -> Outcome<Running> {
-        #[cfg(feature = "cluster")]
-        if let Some(membership) = &self.membership {
-            let (broker, cluster) = membership.open(self.data, startup, out)?;
-            let cluster = Some(cluster);
-            return Ok(Running { broker, cluster });
-        }
-        Ok(Running {
-            broker: if is_writing {
-                self.data.create()?
-            } else {
-                self.data.read()?
-            },
+    fn open(
+        &self,
+        is_writing: bool,
+        admins: Admins,
+        startup: &Startup,
+        out: &mut Output,
+    ) -> Outcome<Running> {
+        let options = self.broker_options();
+        let running = |broker| Running {
+            broker,
             #[cfg(feature = "cluster")]
             cluster: None,
-        })
+            kafka: None,
+            file: self.file.clone(),
+            admins,
+        };
+        #[cfg(feature = "cluster")]
+        if let Some(membership) = &self.membership {
+            let (broker, joined) = membership.open(self.data.path()?, &options, startup, out)?;
+            return Ok(Running {
+                cluster: Some(joined),
+                ..running(broker)
+            });
+        }
+        Ok(running(match is_writing {
+            true => self.data.connect_or(|path| options.open(path))?,
+            false => self.data.read()?,
+        }))
+    }
+
+    fn broker_options(&self) -> BrokerOptions {
+        let section = &self.file.broker;
+        let mode = self.data.write_mode.or(section.write_mode);
+        section.apply(Broker::options().write_mode(mode.unwrap_or_default().into()))
+    }
+
+    fn serve_kafka(
+        &self,
+        broker: &Broker,
+        address: &str,
+        options: KafkaOptions,
+        out: &mut Output,
+    ) -> Outcome<KafkaServer> {
+        let server = options
+            .bind(broker, address)
+            .map_err(|error| match error.kind() {
+                ErrorKind::InvalidInput => wrong_settings(error),
+                ErrorKind::InUse | ErrorKind::Io => Failure::new(ADDRESS, error),
+                _ => error.into(),
+            })?;
+        writeln!(out, "kafka://{}", server.address())?;
+        for name in self.file.listener_names() {
+            let address = server.address_of(name).expect("the options have it");
+            writeln!(out, "listener {name} is at {address}")?;
+        }
+        out.flush()?;
+        Ok(server)
     }
 }
 
-impl Listeners {
-    fn read_config(&self) -> Outcome<Config> {
-        let config = self.config.as_deref().map(file::read).transpose();
-        let config = config.map_err(|error| Failure::new(SERVER_SETTINGS, error))?;
-        Ok(config.unwrap_or_default())
-    }
+fn is_local(address: &str) -> bool {
+    let resolved = address.to_socket_addrs();
+    resolved.is_ok_and(|mut all| all.all(|it| it.ip().to_canonical().is_loopback()))
 }
 
 impl Running {
+    /// Takes users and certificates from the files. After a mistake, the old ones stay.
+    fn reload(&mut self, file: File) {
+        #[cfg(feature = "cluster")]
+        if let Some(Err(error)) = self.cluster.as_ref().map(|it| it.reload_certificates()) {
+            tracing::error!(%error, "the broker keeps its old certificate for the cluster");
+        }
+        match self.take_users(&file) {
+            Ok(()) => {
+                self.file = file;
+                tracing::info!("users and certificates were read again");
+            }
+            Err(error) => {
+                tracing::error!(%error, "the server keeps its old users and certificates")
+            }
+        }
+    }
+
+    fn take_users(&self, file: &File) -> Result<(), String> {
+        if file.has_logins() != self.file.has_logins() {
+            return Err("logins can only be turned on or off by a restart".into());
+        }
+        let security = file.load()?;
+        if let Some(kafka) = &self.kafka {
+            let reloaded = kafka.reload(security.kafka);
+            reloaded.map_err(|error| error.to_string())?;
+        }
+        self.admins.set(security.admins);
+        Ok(())
+    }
+
     /// Fails if only a new start can help. A broker that is stuck may still go on, and could not be
     /// closed anyway. `/alive` reports it.
     fn ensure_alive(&self) -> Outcome {
         #[cfg(feature = "cluster")]
-        if let Some(Err(error)) = self.cluster.as_ref().map(|it| it.ensure_alive())
-            && error.kind() != ErrorKind::Unavailable
-        {
-            return Err(Failure::new(super::failure::STOPPED, error));
+        if let Some(joined) = &self.cluster {
+            return match joined.cluster.ensure_alive() {
+                Err(error) if error.kind() != ErrorKind::Unavailable => {
+                    Err(Failure::new(STOPPED, error))
+                }
+                _ => Ok(()),
+            };
         }
-        Ok(())
+        // No client can reopen a partition.
+        let stopped = self.broker.health().stopped;
+        stopped.map_or(Ok(()), |it| Err(Failure::new(STOPPED, it.error)))
     }
 
-    fn close(self, kafka: Option<KafkaServer>) -> Outcome {
+    fn close(self) -> Outcome {
         // Before the clients lose their connections, so that they find the new leaders at once.
         #[cfg(feature = "cluster")]
-        if let Some(cluster) = &self.cluster {
-            cluster.hand_over()?;
+        if let Some(joined) = &self.cluster {
+            joined.cluster.hand_over()?;
         }
-        drop(kafka);
+        drop(self.kafka);
         Ok(self.broker.close()?)
     }
-}
-
-fn serve_kafka(
-    broker: &Broker,
-    address: &str,
-    options: KafkaOptions,
-    out: &mut Output,
-) -> Outcome<KafkaServer> {
-    let server = options
-        .bind(broker, address)
-        .map_err(|error| match error.kind() {
-            ErrorKind::InvalidInput => Failure::new(SERVER_SETTINGS, error),
-            ErrorKind::InUse | ErrorKind::Io => Failure::new(ADDRESS, error),
-            _ => error.into(),
-        })?;
-    writeln!(out, "kafka://{}", server.address())?;
-    out.flush()?;
-    Ok(server)
 }
 
 /// Starts a thread that serves a console, and prints its address with `path`.

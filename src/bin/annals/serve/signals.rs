@@ -1,4 +1,4 @@
-//! The signal that stops a server.
+//! The signals that stop a server, or make it read its files again.
 
 use crate::{stderr, system};
 use crossbeam_channel::{Receiver, RecvTimeoutError};
@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Waits for a signal in a thread of its own.
-pub struct StopSignal {
+/// Waits for signals in a thread of its own.
+pub struct Signals {
     /// The thread drops the sender at the signal.
     receiver: Receiver<()>,
     is_deferred: Arc<AtomicBool>,
+    must_reload: Arc<AtomicBool>,
 }
 
-impl StopSignal {
+impl Signals {
     /// Until [`defer`](Self::defer), a signal ends the process at once. Opening a broker can wait
     /// for hours, and can be interrupted at any moment.
     pub fn listen() -> io::Result<Self> {
@@ -22,6 +23,10 @@ impl StopSignal {
             .enable_io()
             .build()?;
         let signal = runtime.block_on(async { system::stop_signal() })?;
+        let must_reload = Arc::<AtomicBool>::default();
+        let flag = must_reload.clone();
+        let note_reload = move || flag.store(true, Ordering::SeqCst);
+        runtime.block_on(async { system::on_reload_signal(note_reload) })?;
         let (sender, receiver) = crossbeam_channel::bounded(0);
         let is_deferred = Arc::<AtomicBool>::default();
         let is_deferred_now = is_deferred.clone();
@@ -46,6 +51,7 @@ impl StopSignal {
         Ok(Self {
             receiver,
             is_deferred,
+            must_reload,
         })
     }
 
@@ -54,8 +60,13 @@ impl StopSignal {
         self.is_deferred.store(true, Ordering::SeqCst);
     }
 
-    /// Returns whether the signal has come within `timeout`.
-    pub fn wait(&self, timeout: Duration) -> bool {
+    /// Whether the operator has asked for a reload since the last call.
+    pub fn take_reload(&self) -> bool {
+        self.must_reload.swap(false, Ordering::SeqCst)
+    }
+
+    /// Returns whether the signal to stop has come within `timeout`.
+    pub fn wait_for_stop(&self, timeout: Duration) -> bool {
         self.receiver.recv_timeout(timeout) != Err(RecvTimeoutError::Timeout)
     }
 }

@@ -132,6 +132,17 @@ pub fn stop_signal() -> io::Result<impl Future<Output = ()>> {
     }))
 }
 
+/// Calls `note` at each SIGHUP, as long as the present runtime is driven.
+pub fn on_reload_signal(note: impl Fn() + Send + 'static) -> io::Result<()> {
+    let mut hangup = signal(SignalKind::hangup())?;
+    tokio::spawn(async move {
+        while hangup.recv().await.is_some() {
+            note();
+        }
+    });
+    Ok(())
+}
+
 /// Tells systemd that the server is ready, if systemd has asked for that.
 pub fn report_ready() -> io::Result<()> {
     sd_notify::notify(&[NotifyState::Ready])

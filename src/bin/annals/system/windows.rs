@@ -171,6 +171,11 @@ pub fn stop_signal() -> io::Result<impl Future<Output = ()>> {
     }))
 }
 
+/// Windows has no such signal. Certificates are still read again when their files change.
+pub fn on_reload_signal(_: impl Fn() + Send + 'static) -> io::Result<()> {
+    Ok(())
+}
+
 /// The tool is no service of Windows, so there is nobody to tell.
 pub fn report_ready() -> io::Result<()> {
     Ok(())
