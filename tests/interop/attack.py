@@ -124,8 +124,6 @@ def announced_requests():
         connection.socket.sendall(pack("ih", 16 << 20, PRODUCE))
         return connection
 
-    # Meanwhile, the user's other large requests can get memory.
-    time.sleep(8)
     hold(map(announce, range(20)))
 
 
@@ -194,25 +192,34 @@ def denied_requests():
     time.sleep(0.1)
 
 
-ATTACKS = [
+# The others use up the user's own share of the memory, so these also get some time alone.
+FILLING_ATTACKS = [large_members, large_offsets, many_transactional_ids]
+OTHER_ATTACKS = [
     idle_strangers, strangers_at_the_other_ports, failed_logins, malformed_requests, announced_requests,
-    many_connections, unread_responses, large_members, large_offsets, many_transactional_ids,
-    large_topics, searches_by_time, denied_requests,
+    many_connections, unread_responses, large_topics, searches_by_time, denied_requests,
 ]
 
 
 def attack():
     """The work of a process of its own, so that it does not slow the interpreter of the victim."""
 
-    def repeat(act):
-        while True:
+    def repeat(act, may_run):
+        while may_run.wait():
             # The server may close the connection at any time.
             with contextlib.suppress(OSError, struct.error):
                 act()
             time.sleep(0.01)
 
-    for act in ATTACKS:
-        threading.Thread(target=repeat, args=[act]).start()
+    always, at_times = threading.Event(), threading.Event()
+    always.set()
+    for acts, may_run in [(FILLING_ATTACKS, always), (OTHER_ATTACKS, at_times)]:
+        for act in acts:
+            threading.Thread(target=repeat, args=[act, may_run]).start()
+    while True:
+        at_times.clear()
+        time.sleep(min(seconds / 3, 20))
+        at_times.set()
+        time.sleep(40)
 
 
 def client(user, **more):
@@ -322,7 +329,8 @@ try:
     memory = max(map(peak_memory, brokers))
     assert memory < (MEMORY_MAX if broker_count == 1 else CLUSTER_MEMORY_MAX), f"a broker has taken {memory} MiB"
     limits = reached_limits()
-    assert "member_bytes" in limits, limits
+    # A slow machine may not get that far in a short run.
+    assert seconds < 60 or {"member_bytes", "offset_bytes"} <= set(limits), limits
     print(
         f"no error in {seconds} s and {len(newcomers)} starts of new clients. Memory: {memory} MiB. "
         f"p99: {calm:.1f} ms before, {attacked:.1f} ms during the attack. Limits met: {', '.join(limits)}"
