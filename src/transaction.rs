@@ -3,7 +3,7 @@
 //! A transaction keeps its records in memory until it is committed or its buffer is full. So a small
 //! one takes the same few syncs for any number of partitions, and aborting it costs nothing.
 
-use crate::broker::{Aborts, Broker, Holder, Report};
+use crate::broker::{Aborts, Broker, Holder, Report, Stage};
 use crate::consumer::{Consumer, ConsumerOptions, Ending, Inputs, RecordStream};
 use crate::coordinator::{Commit, CommittedOffset, ProducerEpoch};
 use crate::error::Reason;
@@ -20,7 +20,6 @@ use crossbeam_channel::Receiver;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 /// A batch is full at this size. Records without a key change their partition after as many bytes.
@@ -213,8 +212,8 @@ impl TransactionalProducer {
                 Err(_) => self.needs_epoch = true,
             }
         }
-        let spread = self.prepare().inspect_err(|_| self.aborts.note_error())?;
-        self.aborts.is_open.store(true, Relaxed);
+        let spread = self.prepare()?;
+        self.aborts.set_stage(Stage::Open);
         Ok(Transaction::new(self, inputs, spread))
     }
 
@@ -365,12 +364,11 @@ impl<'a> Transaction<'a> {
     /// on. It must not keep records of earlier polls then, and a transaction that repeats the
     /// aborted one without a poll is refused. So is a [`seek`](Consumer::seek) or a commit past
     /// the aborted records: if one of them cannot be handled, leave it out of the next transaction.
-    /// An abort takes back an earlier seek to one of the records that are not committed, but no
-    /// other seek.
+    /// An abort takes back an earlier seek that has left some of its results behind.
     ///
     /// It is best to [`begin`](TransactionalProducer::begin) before the poll. A program that fails
-    /// by itself between the two causes no abort that could bring the records back. And if a poll
-    /// fails outside of a transaction, the records of earlier polls come again with the next one.
+    /// by itself between the two causes no abort that could bring the records back. If a poll fails
+    /// while the program has records of earlier ones, that counts as an abort.
     ///
     /// An abort concerns all consumers of the producer. So loops that run side by side each need a
     /// producer of their own.
@@ -409,9 +407,12 @@ impl<'a> Transaction<'a> {
     ///
     /// The stream has to be [`transactional`](ConsumerOptions::transactional). Give each delivery
     /// its outcome first. If the transaction is aborted, the acknowledged records come again, and
-    /// those that have failed keep their count of attempts. A delivery that is dropped counts as an
-    /// attempt only if no other one has failed with it. So in a batch, name the cause of an abort by
-    /// [`retry`](crate::Delivery::retry) or [`reject`](crate::Delivery::reject).
+    /// those that have failed keep their count of attempts. A delivery that an abort drops uses up
+    /// no attempt, because it may not be the cause. So call [`retry`](crate::Delivery::retry) or
+    /// [`reject`](crate::Delivery::reject) on the one that has failed, before you return its error.
+    ///
+    /// An error of the stream outside of a transaction counts as an abort. So a loop that logs
+    /// errors and goes on has to begin its transaction first.
     ///
     /// This waits until the dead letters of the stream are durable. They are not a part of the
     /// transaction, so after an abort and a restart a record can have two of them.
@@ -584,7 +585,7 @@ impl<'a> Transaction<'a> {
             result
         });
         let aborts = self.producer.aborts.clone();
-        receipt.watch_error(move || aborts.note_receipt())
+        receipt.watch_error(move || aborts.note_error())
     }
 
     /// Discards all records and offsets, as dropping does.
@@ -633,6 +634,9 @@ impl<'a> Transaction<'a> {
         let now = self.producer.options.broker.clock().timestamp();
         let batch = batches.last_mut().expect("one was added above");
         batch.push_at(record, now);
+        if self.buffered_len == 0 {
+            self.producer.aborts.set_stage(Stage::HasResults);
+        }
         self.buffered_len += record_len;
         if self.buffered_len >= self.producer.options.buffer_bytes {
             self.write()?;
@@ -662,7 +666,7 @@ impl<'a> Transaction<'a> {
 
 impl Drop for Transaction<'_> {
     fn drop(&mut self) {
-        self.producer.aborts.is_open.store(false, Relaxed);
+        self.producer.aborts.set_stage(Stage::Closed);
         // After an error, the next transaction or the broker's timer ends this one.
         let _ = self.discard();
     }

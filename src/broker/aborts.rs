@@ -9,7 +9,6 @@
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
@@ -24,9 +23,14 @@ pub(crate) enum Report {
     AtOnce,
     /// The program may hear of it at any time or never, and may keep the records that it has.
     Later,
-    /// No transaction has failed, but a call between two transactions. A program that polls again
-    /// may have dropped the records that it had, or may have kept them.
-    Outside,
+}
+
+/// How far the program has got with a transaction.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stage {
+    Closed,
+    Open,
+    HasResults,
 }
 
 /// The transactions of a producer that were aborted, or could not begin.
@@ -34,7 +38,6 @@ pub(crate) enum Report {
 pub(crate) struct AbortCounts {
     pub(crate) reported_at_once: u64,
     pub(crate) reported_later: u64,
-    pub(crate) errors_outside: u64,
     /// This time only orders aborts and polls, which a manual clock could not do.
     pub(crate) last_at: Option<Instant>,
 }
@@ -42,10 +45,9 @@ pub(crate) struct AbortCounts {
 /// The aborts of one producer and of its successors.
 pub(crate) struct Aborts {
     pub(crate) id: Arc<str>,
-    /// The program has a transaction of this producer in its hands.
-    pub(crate) is_open: AtomicBool,
+    stage: Mutex<Stage>,
     counts: Mutex<AbortCounts>,
-    /// The lock comes before that of any `counts`.
+    /// The lock comes before those of all producers.
     lineage: Arc<Mutex<Lineage>>,
 }
 
@@ -67,15 +69,22 @@ impl Aborts {
         self.note_up_to(Some(self), report);
     }
 
-    /// Counts a failure a second time, because its receipt has shown it. The program may drop its
-    /// records now, whichever producer of the id it uses by this time.
-    pub(crate) fn note_receipt(&self) {
+    /// Counts an error that is no abort, but after which the program may drop its records: that of a
+    /// poll, of a receipt, or of a new producer. It concerns all producers of the id.
+    pub(crate) fn note_error(&self) {
         self.note_up_to(None, Report::Later);
     }
 
-    /// Counts a failed call between two transactions, for all producers of the id.
-    pub(crate) fn note_error(&self) {
-        self.note_up_to(None, Report::Outside);
+    pub(crate) fn set_stage(&self, stage: Stage) {
+        *self.stage.lock() = stage;
+    }
+
+    /// That of the transaction which the program has, with any producer of the id.
+    pub(crate) fn stage(&self) -> Stage {
+        let lineage = self.lineage.lock();
+        let producers = lineage.producers.iter().filter_map(Weak::upgrade);
+        let stages = producers.map(|producer| *producer.stage.lock());
+        stages.max().unwrap_or(Stage::Closed)
     }
 
     fn note_up_to(&self, last: Option<&Self>, report: Report) {
@@ -87,7 +96,6 @@ impl Aborts {
             match report {
                 Report::AtOnce => counts.reported_at_once += 1,
                 Report::Later => counts.reported_later += 1,
-                Report::Outside => counts.errors_outside += 1,
             }
             if last.is_some_and(|last| std::ptr::eq(last, &*producer)) {
                 break;
@@ -116,7 +124,7 @@ impl AbortsById {
         let mut lineage = shared.lock();
         let aborts = Arc::new(Aborts {
             id: id.clone(),
-            is_open: AtomicBool::new(false),
+            stage: Mutex::new(Stage::Closed),
             counts: Mutex::new(AbortCounts {
                 last_at: lineage.last_abort_at,
                 ..AbortCounts::default()

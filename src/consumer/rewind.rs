@@ -13,13 +13,11 @@
 //!
 //! So after an abort, no transaction passes the aborted records until a poll has returned them
 //! again. Nothing here guesses what the program has done with records that it had before: a
-//! transaction that repeats an aborted one looks exactly like one that has
-//! dropped its records.
+//! transaction that repeats an aborted one looks exactly like one that has dropped its records.
 
 use super::assigned::{Assigned, Sleeper};
-use super::unfinished::Failed;
 use super::{Consumer, StartAt};
-use crate::broker::{AbortCounts, Aborts, Report};
+use crate::broker::{AbortCounts, Aborts, Report, Stage};
 use crate::coordinator::{Commit, CommitKind, CommittedOffset};
 use crate::group::LogRecords;
 use crate::record::{Chunk, Records, TopicPartition};
@@ -28,7 +26,6 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Wake, Waker};
 use std::time::Instant;
 
@@ -59,6 +56,8 @@ struct Marks {
     sent: Option<u64>,
     /// The position in a transaction that may be committed or not.
     in_doubt: Option<u64>,
+    /// A seek has gone here after the position was sent. It stands if the transaction is committed.
+    skipped_to: Option<u64>,
 }
 
 impl Progress {
@@ -131,6 +130,7 @@ impl Progress {
     fn put_back(&mut self, position: u64) {
         let mut marks = self.marks.lock();
         marks.sent = marks.sent.map(|sent| sent.min(position));
+        marks.skipped_to = marks.skipped_to.map(|end| end.min(position));
         let (poll, last) = self
             .last_poll
             .take()
@@ -155,7 +155,7 @@ struct LinkState {
     producer: Option<(Arc<Aborts>, AbortCounts)>,
     /// Counts the polls that have returned records, or the deliveries of a stream.
     poll_count: u64,
-    /// When a poll has first returned records since the consumer last went back.
+    /// When a poll has first returned records since all earlier ones were committed or aborted.
     first_poll_at: Option<Instant>,
     /// A transaction that has not ended has positions of the consumer.
     is_in_transaction: bool,
@@ -164,8 +164,8 @@ struct LinkState {
     /// The program has got records that no transaction covers, and has heard of no abort since. So
     /// it may still put their results into a transaction.
     may_hold_records: bool,
-    /// See [`Report::Outside`]. The next poll acts on it.
-    has_error_outside: bool,
+    /// A poll has failed after records, before the consumer had a producer.
+    has_failed_poll: bool,
     /// Each transaction gets this error until the consumer has gone back.
     refusal: Option<Error>,
 }
@@ -189,9 +189,6 @@ impl Link {
             }
             if counts.reported_later > known.reported_later {
                 state.note_abort(Report::Later);
-            }
-            if counts.errors_outside > known.errors_outside {
-                state.note_abort(Report::Outside);
             }
         }
         state
@@ -261,8 +258,18 @@ impl Consumer {
         }
     }
 
-    /// Notes that a poll returns an error. Inside of a transaction that means nothing, because a
-    /// program that drops its records also aborts.
+    /// Notes that a transactional stream yields an error. Within a transaction that loses nothing:
+    /// it has the results of what is acknowledged, and the other deliveries come again.
+    #[cold]
+    pub(super) fn note_failed_delivery(&self) {
+        let is_open = |(aborts, _): &(Arc<Aborts>, _)| aborts.stage() > Stage::Closed;
+        let is_forked = self.options.broker.check_process().is_err();
+        if !is_forked && !self.link.lock().producer.as_ref().is_some_and(is_open) {
+            self.note_failed_poll();
+        }
+    }
+
+    /// Notes that a poll returns an error, after which the program may drop the records that it has.
     #[cold]
     pub(super) fn note_failed_poll(&self) {
         // In a forked child, nobody would release the lock.
@@ -271,9 +278,8 @@ impl Consumer {
         }
         let mut state = self.link.lock();
         match &state.producer {
-            _ if state.is_transaction_open() => {}
             Some((aborts, _)) => aborts.note_error(),
-            None => state.has_error_outside |= state.may_hold_records,
+            None => state.has_failed_poll |= state.may_hold_records,
         }
     }
 
@@ -293,14 +299,7 @@ impl Consumer {
     /// Goes back if a transaction was aborted. Each poll does this first.
     pub(super) fn follow_transactions(&mut self) -> Result<()> {
         let mut state = self.link.lock();
-        // A consumer without a producer may never get one.
-        let has_error = state.producer.is_some() && std::mem::take(&mut state.has_error_outside);
-        let is_aborted =
-            std::mem::take(&mut state.is_aborted) || has_error && state.may_hold_records;
-        // A dropped delivery is to blame for the abort only if nothing else has failed.
-        let has_failures = |it: &Assigned| it.unfinished.has_failures();
-        let may_blame = is_aborted && !has_error && !self.partitions.iter().any(has_failures);
-        let mut dropped = Vec::new();
+        let is_aborted = std::mem::take(&mut state.is_aborted);
         if is_aborted {
             state.first_poll_at = None;
             // The program may still have records from a poll beside a failing `commit_async`. They
@@ -330,7 +329,7 @@ impl Consumer {
                 progress.last_poll = sent.map(|sent| (state.poll_count, sent..sent));
                 progress.delivered.clear();
                 progress.polled.clear();
-                dropped.extend(from.into_iter().flat_map(|from| assigned.rewind(from)));
+                from.into_iter().for_each(|from| assigned.rewind(from));
             }
             if let Some(offset) = assigned.progress.awaited {
                 assigned.unfinished.rewind();
@@ -349,18 +348,6 @@ impl Consumer {
                     Err(error) => result = Err(error),
                 }
             }
-        }
-        match (&dropped[..], may_blame) {
-            ([only], true) => {
-                let index = self.find(only.record.topic_partition())?;
-                self.partitions[index].unfinished.remember(only);
-            }
-            ([_, _, ..], true) => tracing::warn!(
-                count = dropped.len(),
-                "an abort has dropped several deliveries, so none uses up its retries: call `retry` \
-                 or `reject` for the one that has failed"
-            ),
-            _ => {}
         }
         result
     }
@@ -386,10 +373,13 @@ impl Consumer {
         }
         let (position, state) = (assigned.position, self.link.lock());
         let passed = earlier.first_unsettled().filter(|first| *first < position);
-        let goes_back = state.is_aborted || state.has_error_outside && state.may_hold_records;
-        if passed.is_some() && state.is_transaction_open() {
-            // The transaction has their results, so its abort has to bring these records back.
+        let goes_back = state.is_aborted;
+        let has_results = |(aborts, _): &(Arc<Aborts>, _)| aborts.stage() == Stage::HasResults;
+        if passed.is_some() && !goes_back && state.producer.as_ref().is_some_and(has_results) {
+            // An abort has to bring these records back, and a commit has to keep the seek.
             earlier.held_end = earlier.held_end.max(position);
+            let is_covered = earlier.uncovered_from().is_none();
+            earlier.marks.lock().skipped_to = is_covered.then_some(position);
         }
         drop(state);
         let outcome = if earlier.is_in_doubt()
@@ -454,12 +444,10 @@ impl Consumer {
 }
 
 impl Assigned {
-    /// Returns the deliveries that were dropped.
-    fn rewind(&mut self, offset: u64) -> Vec<Failed> {
+    fn rewind(&mut self, offset: u64) {
         let offset = offset.min(self.finished_end());
-        let dropped = self.unfinished.rewind();
+        self.unfinished.rewind();
         self.put_back(offset);
-        dropped
     }
 
     /// Follows a seek, which has replaced the `earlier` progress.
@@ -615,20 +603,9 @@ fn positions(consumer: &Consumer) -> Result<Vec<(TopicPartition, CommittedOffset
 }
 
 impl LinkState {
-    fn is_transaction_open(&self) -> bool {
-        let producer = self.producer.as_ref();
-        producer.is_some_and(|(aborts, _)| aborts.is_open.load(Relaxed))
-    }
-
     fn note_abort(&mut self, report: Report) {
-        match report {
-            Report::AtOnce => {
-                self.is_aborted = true;
-                self.may_hold_records = false;
-            }
-            Report::Later => self.is_aborted = true,
-            Report::Outside => self.has_error_outside = true,
-        }
+        self.is_aborted = true;
+        self.may_hold_records &= report == Report::Later;
     }
 
     /// Watches the aborts of this producer from now on, and catches up with the earlier ones.
@@ -645,11 +622,11 @@ impl LinkState {
             _ => {}
         }
         let counts = aborts.counts();
-        let is_first = self.producer.replace((aborts.clone(), counts)).is_none();
+        self.producer = Some((aborts.clone(), counts));
         // A consumer that is going to go back has missed nothing.
         let has_missed_abort = !self.is_aborted
             && (self.first_poll_at.zip(counts.last_at)).is_some_and(|(poll, abort)| poll <= abort);
-        let has_missed_error = is_first && std::mem::take(&mut self.has_error_outside);
+        let has_missed_error = std::mem::take(&mut self.has_failed_poll);
         if (has_missed_abort || has_missed_error) && has_uncovered(consumer) {
             self.note_abort(Report::Later);
         }
@@ -720,15 +697,18 @@ impl Input {
         for (offset, marks) in self.offsets.values() {
             let mut marks = marks.lock();
             marks.sent = None;
+            let end = marks.skipped_to.take().unwrap_or(0).max(*offset);
             match ending {
                 Ending::Aborted => {}
                 Ending::Unknown => marks.in_doubt = Some(*offset),
-                Ending::Committed => marks.settled = marks.settled.max(*offset),
+                Ending::Committed => marks.settled = marks.settled.max(end),
             }
         }
         // The consumer must not see the marks of a failed transaction without its abort.
         if ending != Ending::Committed {
             state.note_abort(report);
+        } else if !state.may_hold_records {
+            state.first_poll_at = None;
         }
     }
 }

@@ -403,7 +403,7 @@ impl<T> RecordStream<T> {
         let round = self.find_item(waker);
         if matches!(round, Round::Item(Some(Err(_)))) && self.consumer().options.is_transactional()
         {
-            self.consumer().note_failed_poll();
+            self.consumer().note_failed_delivery();
         }
         round
     }
@@ -435,18 +435,9 @@ impl<T> RecordStream<T> {
     /// to its retry or its dead letter, as it would have without the abort.
     fn unless_decided(&mut self, claim: Claim) -> Option<Claim> {
         let record = claim.record();
-        let policy = &self.dispatcher.queue.policy;
-        let has_topic = policy.dead_letters_for(&record).is_some();
         let unfinished = self.unfinished_of(&record);
         match unfinished.and_then(|it| it.earlier(record.offset()).cloned()) {
             None => return Some(claim),
-            // The program has left its loop with an error, and need not hear of that again.
-            Some(Earlier::Failed {
-                failure: Failure::Dropped,
-                ..
-            }) if !has_topic => {
-                claim.fail(Failure::Retry(Failure::Dropped.reason().into()));
-            }
             Some(Earlier::Failed { failure, .. }) => claim.fail(failure),
             Some(Earlier::SetAside) => claim.ack(),
         }

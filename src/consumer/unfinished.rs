@@ -153,18 +153,26 @@ impl Unfinished {
         (first.key().0 <= now).then(|| first.remove())
     }
 
-    /// Whether the program has retried or rejected one of the records.
-    pub(super) fn has_failures(&self) -> bool {
-        self.declined().next().is_some() || !self.delayed.is_empty()
-    }
-
     /// Forgets the unfinished records, because they come again, but not how they have failed.
-    ///
-    /// Returns those that were dropped, and does not count that. A program that leaves its loop at
-    /// one record also drops all others that it has.
-    pub(super) fn rewind(&mut self) -> Vec<Failed> {
+    pub(super) fn rewind(&mut self) {
         let is_dropped = |it: &Failed| matches!(it.failure, Failure::Dropped);
-        let (dropped, declined): (_, Vec<_>) = self.take_failed().into_iter().partition(is_dropped);
+        let (dropped, mut declined): (Vec<_>, Vec<_>) =
+            self.take_failed().into_iter().partition(is_dropped);
+        if let Some(first) = dropped.first().map(|it| it.record.to_ref()) {
+            tracing::warn!(
+                partition = %first.topic_partition(),
+                offset = first.offset(),
+                "an abort has dropped a delivery, which uses up none of its retries: if it has \
+                 failed, call `retry` or `reject`"
+            );
+        }
+        // A program that leaves its loop at one record also drops all others that it has. So these
+        // keep the attempts that they had before.
+        for mut failed in dropped.into_iter().filter(|it| it.attempt > 1) {
+            failed.attempt -= 1;
+            failed.failure = Failure::Retry(failed.failure.reason().into());
+            declined.push(failed);
+        }
         let mut rewound = Self::default();
         rewound.earlier = std::mem::take(&mut self.earlier);
         // They hold back the position until they are durable.
@@ -174,16 +182,11 @@ impl Unfinished {
             rewound.earlier.insert(offset, Earlier::SetAside);
         }
         for failed in declined.iter().chain(self.failed()) {
-            rewound.remember(failed);
+            let (attempt, failure) = (failed.attempt, failed.failure.clone());
+            let earlier = Earlier::Failed { attempt, failure };
+            rewound.earlier.insert(failed.record.offset(), earlier);
         }
         *self = rewound;
-        dropped
-    }
-
-    pub(super) fn remember(&mut self, failed: &Failed) {
-        let (attempt, failure) = (failed.attempt, failed.failure.clone());
-        let earlier = Earlier::Failed { attempt, failure };
-        self.earlier.insert(failed.record.offset(), earlier);
     }
 
     /// Forgets what has become of the records from `offset` on, because others may replace them.

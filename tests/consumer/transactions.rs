@@ -186,26 +186,50 @@ fn a_seek_does_not_pass_the_records_of_an_aborted_transaction() -> Result<()> {
     Ok(())
 }
 
+/// Four records, of which none is in memory.
+fn reopened(disk: &SimDisk, clock: &annals::Clock) -> Result<Copier> {
+    let options = Broker::options().maintenance(Maintenance::Manual);
+    let options = options.clock(clock.clone());
+    Copier::new(options.clone().open_in(disk.root())?, 1, 4)?
+        .broker
+        .close()?;
+    let broker = options.open_in(disk.root())?;
+    let (source, copies) = (broker.topic("t")?, broker.topic("copies")?);
+    Ok(Copier {
+        broker,
+        source,
+        copies,
+    })
+}
+
+#[test]
+fn a_poll_that_fails_within_a_transaction_skips_nothing() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let copier = reopened(&disk, &annals::Clock::manual(Timestamp::from_millis(0)))?;
+    let mut producer = copier.producer()?;
+    let mut consumer = copier.member().transactional(&producer).build()?;
+    let mut transaction = producer.begin()?;
+    consumer.poll(NOW)?;
+    // This frees what was read ahead.
+    consumer.seek(("t", 0), 2)?;
+    disk.inject(Fault::new(Operation::Read));
+    consumer.poll(NOW).unwrap_err();
+    disk.clear_faults();
+    // The program has dropped its records with the error, and goes on with the transaction.
+    let sent = transaction.send_positions(&consumer);
+    assert_eq!(sent.unwrap_err().kind(), ErrorKind::Conflict);
+    drop(transaction);
+    copier.finish(&mut producer, &mut consumer);
+    assert_eq!(copier.copied(), [0, 1, 2, 3]);
+    Ok(())
+}
+
 #[test]
 fn an_error_between_a_poll_and_its_transaction_skips_nothing() -> Result<()> {
     for operation in [Operation::Read, Operation::Sync] {
-        let (disk, clock) = (
-            SimDisk::new(1),
-            annals::Clock::manual(Timestamp::from_millis(0)),
-        );
-        let options = Broker::options().maintenance(Maintenance::Manual);
-        let options = options.clock(clock.clone());
-        Copier::new(options.clone().open_in(disk.root())?, 1, 4)?
-            .broker
-            .close()?;
-        // After a restart, no record is in memory.
-        let broker = options.open_in(disk.root())?;
-        let (source, copies) = (broker.topic("t")?, broker.topic("copies")?);
-        let copier = Copier {
-            broker,
-            source,
-            copies,
-        };
+        let disk = SimDisk::new(1);
+        let clock = annals::Clock::manual(Timestamp::from_millis(0));
+        let copier = reopened(&disk, &clock)?;
         let mut consumer = copier.member().transactional(&copier.producer()?).build()?;
         consumer.poll(NOW)?;
         // This frees what was read ahead.
@@ -218,7 +242,12 @@ fn an_error_between_a_poll_and_its_transaction_skips_nothing() -> Result<()> {
         disk.clear_faults();
         clock.advance(LONG);
         copier.broker.maintain();
-        copier.finish(&mut copier.producer()?, &mut consumer);
+        // The program has dropped its records, and its next poll is empty.
+        let mut producer = copier.producer()?;
+        consumer.wakeup().wake();
+        let records = consumer.poll(NOW)?;
+        let _ = copier.copy(&mut producer, &consumer, &records);
+        copier.finish(&mut producer, &mut consumer);
         assert_eq!(copier.copied(), [0, 1, 2, 3], "{operation:?}");
     }
     Ok(())
@@ -233,6 +262,41 @@ fn an_abort_takes_back_a_seek_past_the_results_in_its_transaction() -> Result<()
     consumer.seek(("t", 0), 3)?;
     drop(transaction);
     assert_eq!(seen(&consumer.poll_now()?), [(0, 0), (0, 1)]);
+    Ok(())
+}
+
+#[test]
+fn a_seek_stands_if_it_leaves_no_results_behind() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 10)?;
+    let mut producer = copier.producer()?;
+    let mut consumer = copier.member().transactional(&producer).build()?;
+    let empty = producer.begin()?;
+    consumer.poll_now()?;
+    consumer.seek(("t", 0), 3)?;
+    drop(empty);
+
+    let mut transaction = copier.begin(&mut producer, &consumer.poll_now()?)?;
+    transaction.send_positions(&consumer)?;
+    consumer.seek(("t", 0), 8)?;
+    transaction.commit()?;
+    drop(producer.begin()?);
+    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+    assert_eq!(copier.copied(), [3, 4, 8, 9]);
+    Ok(())
+}
+
+#[test]
+fn a_delivery_that_an_abort_drops_keeps_its_attempts() -> Result<()> {
+    let copier = Copier::new(with_threads(), 1, 1)?;
+    let mut producer = copier.producer()?;
+    let stream = copier.member().transactional(&producer).stream()?;
+    let mut stream = stream.retries(5, NOW);
+    stream.poll(LONG)?.unwrap().retry("not now");
+    for _ in 0..3 {
+        let delivery = stream.poll(LONG)?.unwrap();
+        assert_eq!(delivery.attempt(), 2);
+        producer.begin()?.abort()?;
+    }
     Ok(())
 }
 
@@ -339,7 +403,6 @@ fn records_whose_failures_abort_each_transaction_become_dead_letters() -> Result
                 let mut transaction = producer.begin()?;
                 for delivery in batch {
                     match *delivery {
-                        1 | 2 if batch_len == 1 => return Ok(()),
                         // The rest of the batch is dropped, and is not to blame.
                         1 | 2 if is_dropped => {
                             delivery.retry("not now");
