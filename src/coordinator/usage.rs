@@ -47,6 +47,9 @@ impl Pool {
     }
 }
 
+/// Groups or transactional ids, each with an amount.
+type Amounts = Vec<(Arc<str>, usize)>;
+
 /// How much a change adds to a pool, and for which group or transactional id.
 pub(crate) type Growth = Vec<(Pool, Arc<str>, usize)>;
 
@@ -65,7 +68,7 @@ impl Command {
 
 impl Coordinator {
     /// What each group or transactional id holds of a pool. A name can come more than once.
-    pub(crate) fn usage(&self, pool: Pool) -> Vec<(Arc<str>, usize)> {
+    pub(crate) fn usage(&self, pool: Pool) -> Amounts {
         let members = self.members.iter();
         let unfinished = self.transactions.unfinished();
         let stored = (self.offsets.groups.iter()).map(|(name, group)| (name, &group.partitions));
@@ -162,19 +165,23 @@ impl Coordinator {
         ]
     }
 
-    /// What each new partition of a topic adds for the groups that read the topic.
-    pub(crate) fn growth_by_partition(&self, topic: &str) -> [(Pool, usize); 2] {
-        let readers = self.members.values();
-        let readers = readers.filter(|it| is_assigned_for_remote(it) && it.may_read(topic));
+    /// What each new partition of a topic adds for each group that reads the topic.
+    pub(crate) fn growth_by_partition(&self, topic: &str) -> [(Pool, Amounts); 2] {
+        let readers = self.members.iter();
+        let readers = readers.filter(|(_, it)| is_assigned_for_remote(it) && it.may_read(topic));
         let first = TopicPartition::from((topic, 0));
         let with_offsets = self.offsets.groups.iter().filter(|(_, group)| {
             let next = group.partitions.range(&first..).next();
             next.is_some_and(|(partition, _)| partition.topic == first.topic)
         });
-        let bytes = with_offsets.map(|(name, _)| name.len() + topic.len() + OFFSET_BYTES);
+        let bytes =
+            with_offsets.map(|(name, _)| (name.clone(), name.len() + topic.len() + OFFSET_BYTES));
         [
-            (Pool::Assignments, readers.count()),
-            (Pool::Offsets, bytes.sum()),
+            (
+                Pool::Assignments,
+                readers.map(|(name, _)| (name.clone(), 1)).collect(),
+            ),
+            (Pool::Offsets, bytes.collect()),
         ]
     }
 

@@ -7,7 +7,9 @@ use crate::Result;
 use crate::certificate;
 use crate::kafka::apis::{self, PendingResponse, Request};
 use crate::kafka::call::{Login, Session};
+use crate::kafka::shares::Principal;
 use crate::kafka::socket::{Direction, TimedSocket};
+use crate::kafka::tls::ServerTls;
 use crate::kafka::wire::LENGTH_LEN;
 use rustls::{ServerConnection, StreamOwned};
 use std::collections::VecDeque;
@@ -54,12 +56,13 @@ pub(crate) fn serve(
         reading: Reading::Wait,
     };
     let tls = session.port.tls.lock().clone();
-    let stream = match tls {
+    let stream = match &tls {
         Some(tls) => Stream::Tls(Box::new(shake_hands(tls.accept()?, socket)?)),
         None => Stream::Plain(socket),
     };
     let mut connection = Connection {
         session,
+        tls,
         stream: BufReader::with_capacity(READ_BUFFER_LEN, stream),
         incoming: Incoming::default(),
         pending: VecDeque::new(),
@@ -101,6 +104,8 @@ fn shake_hands(
 
 struct Connection {
     session: Arc<Session>,
+    /// What has last checked the client's certificate, if it has one.
+    tls: Option<ServerTls>,
     stream: BufReader<Stream>,
     incoming: Incoming,
     /// In the order of the requests. If there are several, all are produce requests.
@@ -155,6 +160,9 @@ impl Connection {
                     if !request.is_produce() {
                         self.send_all(&waker)?;
                     }
+                    if let Err(error) = self.ensure_user_exists() {
+                        return self.send_all(&waker).and(Err(error));
+                    }
                     let response = apis::begin(&self.session, request, &waker);
                     self.pending.push_back(response);
                 }
@@ -165,6 +173,35 @@ impl Connection {
                 self.send_first(&waker)?;
             }
         }
+    }
+
+    /// Fails if the user, or the authority of its certificate, was removed since the login.
+    fn ensure_user_exists(&mut self) -> Result<()> {
+        let Principal::User(user) = self.session.principal() else {
+            return Ok(());
+        };
+        let chain = match self.stream.get_ref() {
+            Stream::Tls(stream) => stream.conn.peer_certificates(),
+            Stream::Plain(_) => None,
+        };
+        let exists = match chain {
+            None => self.session.service.users.exists(&user),
+            Some(chain) => {
+                let present = self.session.port.tls.lock().clone();
+                let checked = std::mem::replace(&mut self.tls, present);
+                let both = self.tls.as_ref().zip(checked);
+                both.is_some_and(|(present, checked)| {
+                    present.is_same(&checked) || present.accepts(chain)
+                })
+            }
+        };
+        if !exists {
+            bail!(
+                PermissionDenied,
+                "the login of the user {user:?} is no longer valid"
+            );
+        }
+        Ok(())
     }
 
     /// The next request. `None` only with `Reading::Available`, if it is not complete yet.

@@ -10,6 +10,7 @@ use crate::kafka::access::{Operation, Resource};
 use crate::kafka::call::Call;
 use crate::kafka::codes::{self, Answer, code};
 use crate::kafka::leaders::ClusterView;
+use crate::kafka::memory::Reservation;
 use crate::kafka::wire::fetch_request::{FetchPartition, FetchTopic};
 use crate::kafka::wire::fetch_response::{
     AbortedTransaction, FetchableTopicResponse, PartitionData,
@@ -71,9 +72,10 @@ pub(crate) async fn fetch(mut call: Call, request: FetchRequest) -> crate::Resul
             bytes,
             mut ends,
             response,
+            memory,
             ..
         } = read;
-        drop(response);
+        drop((response, memory));
         if bytes > 0 {
             // Otherwise each small append would cause all of these bytes to be read again.
             let next_read = deadline.min(Instant::now() + wait_max / READS_MAX);
@@ -96,17 +98,27 @@ struct Read {
     /// The client has asked which tombstones were removed.
     wants_purges: bool,
     ends: Ends,
+    /// Held while a user's records are read, and the bytes that it allows.
+    memory: Option<(Reservation, usize)>,
 }
 
 impl Read {
     async fn all(call: &Call, request: &FetchRequest) -> Self {
         let bytes_max = usize::try_from(request.max_bytes).unwrap_or(0);
-        let bytes_max = bytes_max
-            .min(FETCH_BYTES_MAX)
-            .min(call.service().memory.free_bytes(&call.session.principal()));
+        let wanted_bytes = bytes_max.min(FETCH_BYTES_MAX);
+        let (pool, principal) = (&call.service().memory, call.session.principal());
+        // Otherwise all connections of a user could read into the same free memory.
+        let memory = principal
+            .user()
+            .map(|_| pool.reserve_up_to(&principal, wanted_bytes));
+        let bytes_max = match &memory {
+            Some((_, granted)) => *granted,
+            None => wanted_bytes.min(pool.free_bytes(&principal)),
+        };
         let isolation = isolation(request.isolation_level);
         let mut read = Self {
             wants_purges: protocol::purges::is_requested(&request.unknown_tagged_fields),
+            memory,
             ..Self::default()
         };
         for wanted in &request.topics {
@@ -141,6 +153,18 @@ impl Read {
         read
     }
 
+    /// Returns whether the user has memory for the largest batch of a partition.
+    fn reserve_batch(&mut self, call: &Call, partition: &Partition) -> bool {
+        let (pool, wanted) = (&call.service().memory, partition.batch_bytes_max());
+        let Some((memory, granted)) = self.memory.as_mut().filter(|it| it.1 < wanted) else {
+            return true;
+        };
+        // A user who holds nothing may take more.
+        *memory = Reservation::default();
+        (*memory, *granted) = pool.reserve_up_to(&call.session.principal(), wanted);
+        *granted >= wanted.min(pool.bytes_max())
+    }
+
     async fn partition(
         &mut self,
         call: &Call,
@@ -158,7 +182,7 @@ impl Read {
         let limits = FetchLimits {
             bytes_max: bytes_max.min(response_bytes_max.saturating_sub(self.bytes)),
             // Otherwise a batch above the client's limits would stop it for ever.
-            at_least_one: self.bytes == 0,
+            at_least_one: self.bytes == 0 && self.reserve_batch(call, &partition),
             level: topic.options().read_level,
             isolation,
         };

@@ -96,6 +96,8 @@ pub(crate) struct Demand {
     /// What grows. `None`: things of any owners grow, and keep their owners.
     pub(crate) name: Option<Arc<str>>,
     pub(crate) amount: usize,
+    /// How many servers can grant such a demand at the same time. Each has a part of the share.
+    pub(crate) server_count: usize,
 }
 
 /// A demand that was granted. It counts until this is dropped, and then a measurement finds it.
@@ -129,6 +131,12 @@ struct Measurement {
     cost: Duration,
 }
 
+impl Demand {
+    fn room(&self, shares: &Shares) -> usize {
+        shares.share(&self.principal) / self.server_count
+    }
+}
+
 impl Ledger {
     pub(crate) fn new(broker: &Broker) -> Self {
         Self {
@@ -156,7 +164,7 @@ impl Ledger {
         let is_good = state.measurements.get(&limit).is_some_and(|last| {
             let (age, fits) = (
                 last.at.elapsed(),
-                demand.amount <= last.shares.share(principal),
+                demand.amount <= demand.room(&last.shares),
             );
             age < last.cost * MEASUREMENT_COST_FACTOR
                 || age < MEASUREMENT_AGE_MAX && fits && !is_for_topic
@@ -166,8 +174,8 @@ impl Ledger {
         }
         let measurement = state.measurements.get_mut(&limit);
         let shares = &mut measurement.expect("it was measured").shares;
-        if demand.amount > shares.share(principal) {
-            return Ok(Err(shares.share(principal)));
+        if demand.amount > demand.room(shares) {
+            return Ok(Err(demand.room(shares)));
         }
         shares.take(principal, demand.amount);
         if let (Principal::User(user), Some(name)) = (principal, &demand.name) {
@@ -186,10 +194,20 @@ impl Ledger {
         self.state.lock().measurements.remove(&limit);
     }
 
-    /// Keeps those of `names` that belong to a user.
-    pub(crate) fn retain_owned(&self, limit: Limit, user: &str, names: &mut Vec<Arc<str>>) {
+    /// Keeps those of `items` whose names belong to a user.
+    pub(crate) fn retain_owned<T>(
+        &self,
+        limit: Limit,
+        user: &str,
+        items: &mut Vec<T>,
+        name_of: fn(&T) -> &Arc<str>,
+    ) {
         let owners = &self.state.lock().owners;
-        names.retain(|name| owners.get(&limit.key(name)).is_some_and(|it| **it == *user));
+        items.retain(|it| {
+            owners
+                .get(&limit.key(name_of(it)))
+                .is_some_and(|owner| **owner == *user)
+        });
     }
 
     /// Stores the changes of owners.

@@ -54,6 +54,24 @@ impl Memory {
         Some(Reservation(Some((self.clone(), principal.clone(), bytes))))
     }
 
+    /// Reserves as much of `bytes` as the principal has room for now, and returns how much it may use.
+    pub(crate) fn reserve_up_to(
+        self: &Arc<Self>,
+        principal: &Principal,
+        bytes: usize,
+    ) -> (Reservation, usize) {
+        let mut shares = self.bytes.lock();
+        let granted = bytes.min(shares.room(principal));
+        if granted <= UNCOUNTED_BYTES_MAX {
+            return (Reservation::default(), bytes.min(UNCOUNTED_BYTES_MAX));
+        }
+        shares.take(principal, granted);
+        (
+            Reservation(Some((self.clone(), principal.clone(), granted))),
+            granted,
+        )
+    }
+
     /// Counts memory that is allocated already, also beyond the limit.
     pub(crate) fn count(self: &Arc<Self>, principal: &Principal, bytes: usize) -> Reservation {
         if bytes <= UNCOUNTED_BYTES_MAX {

@@ -75,7 +75,7 @@ impl Default for KafkaOptions {
             memory_bytes_max: 512 << 20,
             connections_max: 4096,
             idle_max: Duration::from_secs(600),
-            partitions_max: 20_000,
+            partitions_max: 30_000,
             topic_partitions_max: 4000,
         }
     }
@@ -188,8 +188,8 @@ impl KafkaOptions {
         ///
         /// The default is 512 MiB. It must not be less than `request_bytes_max`. At the limit,
         /// large requests wait and fetches return fewer records. Messages up to 64 KiB are not
-        /// counted, and a fetch can always return one batch. A user gets half of what the other
-        /// users leave. Other large responses, such as descriptions, can take half as much again.
+        /// counted. A user gets half of what the other users leave. Without users, a fetch can
+        /// always return one batch. Other large responses, such as descriptions, can take half as much again.
         #[doc(alias = "queued.max.request.bytes")]
         memory_bytes_max: usize => memory_bytes_max;
 
@@ -211,7 +211,8 @@ impl KafkaOptions {
 
         /// Clients cannot create partitions beyond this count for all topics together.
         ///
-        /// The default is 20,000. A user gets half of what the other users leave.
+        /// The default is 30,000. A user gets half of what the other users leave. In a cluster of N
+        /// brokers, one topic gets at most an Nth of that, because each broker can create one at once.
         partitions_max: usize => partitions_max;
 
         /// The most partitions that a client can give to one topic. The default is 4,000.

@@ -52,11 +52,29 @@ pub(crate) fn claim<'a>(
     name: Option<Arc<str>>,
     amount: usize,
 ) -> Answer<Option<Claim<'a>>> {
-    if amount == 0 || !has_shares(call) && limit != Limit::Partitions {
+    if !has_shares(call) && limit != Limit::Partitions {
         return Ok(None);
     }
-    let (service, principal) = (call.service(), call.session.principal());
+    claim_for(call, call.session.principal(), limit, name, amount)
+}
+
+fn claim_for<'a>(
+    call: &'a Call,
+    principal: Principal,
+    limit: Limit,
+    name: Option<Arc<str>>,
+    amount: usize,
+) -> Answer<Option<Claim<'a>>> {
+    if amount == 0 {
+        return Ok(None);
+    }
+    let service = call.service();
     let demand = Demand {
+        // Any broker creates topics, and only one coordinates.
+        server_count: match (limit, &principal) {
+            (Limit::Partitions, Principal::User(_)) => call.cluster().endpoints.len(),
+            _ => 1,
+        },
         principal: principal.clone(),
         limit,
         name,
@@ -73,7 +91,7 @@ pub(crate) fn claim<'a>(
     };
     let left = match principal {
         Principal::Anyone => "are left",
-        _ => "are left for this user, who gets half of what the others leave",
+        _ => "are left for this request, because each user gets only a share",
     };
     let (name, max) = (limit.name(), service.max(limit));
     let message =
@@ -135,12 +153,28 @@ pub(crate) fn claim_partitions<'a>(
     ensure_topic_size(call, count)?;
     let added = count.saturating_sub(present) as usize;
     let mut claims = vec![claim(call, Limit::Partitions, Some(topic.into()), added)?];
-    if has_shares(call) {
-        let groups = call.broker().loaded_groups()?;
-        for (pool, amount) in groups.read(|it| it.growth_by_partition(topic)) {
-            let amount = amount.saturating_mul(added);
-            claims.push(claim(call, Limit::Coordinator(pool), None, amount)?);
-        }
+    let Some(user) = call.user() else {
+        return Ok(claims);
+    };
+    let groups = call.broker().loaded_groups()?;
+    for (pool, mut readers) in groups.read(|it| it.growth_by_partition(topic)) {
+        let limit = Limit::Coordinator(pool);
+        let growth =
+            |readers: &[(_, usize)]| added.saturating_mul(readers.iter().map(|it| it.1).sum());
+        let of_all = growth(&readers);
+        call.service()
+            .ledger
+            .retain_owned(limit, user, &mut readers, |it| &it.0);
+        let own = growth(&readers);
+        claims.push(claim(call, limit, None, own)?);
+        // The groups of other users only have to fit into the whole limit.
+        claims.push(claim_for(
+            call,
+            Principal::Anyone,
+            limit,
+            None,
+            of_all - own,
+        )?);
     }
     Ok(claims)
 }

@@ -1,6 +1,5 @@
 //! Logging in by SASL, and the administration of users.
 
-use crate::Result;
 use crate::kafka::access::{Operation, Resource};
 use crate::kafka::call::{Call, Login, Reply, Session};
 use crate::kafka::codes::{self, Answer, Refusal, outcome};
@@ -96,14 +95,14 @@ pub(crate) fn take_token(session: &Session, token: &[u8]) -> Answer<Bytes> {
     let (user, reply) = match (*scram, challenge.take()) {
         (None, _) => {
             let (user, password) = parse_plain(token).ok_or_else(|| failed(None))?;
-            if !has_password(users, user, password)? {
+            if !has_password(users, user, password) {
                 return Err(failed(Some(user)));
             }
             (user.to_owned(), String::new())
         }
         (Some(hash), None) => {
             let first = ClientFirst::parse(token).ok_or_else(|| failed(None))?;
-            let credential = users.find(&first.user, hash)?;
+            let credential = users.find(&first.user, hash);
             let credential = credential.unwrap_or_else(|| users.decoy(&first.user, hash));
             let (state, reply) = first.challenge(hash, credential, &scram::nonce()?);
             *challenge = Some(Box::new(state));
@@ -130,15 +129,15 @@ fn parse_plain(token: &[u8]) -> Option<(&str, &str)> {
     is_valid.then_some((user, password))
 }
 
-fn has_password(users: &Users, user: &str, password: &str) -> Result<bool> {
+fn has_password(users: &Users, user: &str, password: &str) -> bool {
     for hash in Hash::ALL {
-        if let Some(credential) = users.find(user, hash)? {
-            return Ok(credential.matches(hash, password.as_bytes()));
+        if let Some(credential) = users.find(user, hash) {
+            return credential.matches(hash, password.as_bytes());
         }
     }
     // This takes as long as it does for a user who exists.
     let decoy = users.decoy(user, Hash::Sha256);
-    Ok(decoy.matches(Hash::Sha256, password.as_bytes()))
+    decoy.matches(Hash::Sha256, password.as_bytes())
 }
 
 pub(crate) async fn describe_users(
@@ -161,11 +160,11 @@ pub(crate) async fn describe_users(
         *counts.entry(&user.name).or_default() += 1;
     }
     if counts.is_empty() {
-        counts = all.keys().map(|(name, _)| (&**name, 1)).collect();
+        counts = all.keys().map(|name| (&**name, 1)).collect();
     }
     for (name, count) in counts {
         let describe = |hash| {
-            let credential = all.get(&(name.to_owned(), hash))?;
+            let credential = all.get(name)?.get(&hash)?;
             Some(message!(CredentialInfo {
                 mechanism: hash as i8,
                 iterations: to_i32(credential.iterations.get()),
@@ -229,7 +228,12 @@ fn alter_user(call: &Call, name: &str, changes: &[UserChange<'_>]) -> Answer<()>
             "a name must have 1 to {FIELD_LEN_MAX} bytes"
         );
     }
-    if users.is_configured(name) {
+    users.refresh()?;
+    // A stored password that is hidden can be deleted, or it would work again without the other.
+    let is_hidden = |hash| users.find_stored(name, hash).is_some();
+    let deletes_hidden =
+        changes.iter().all(|it| it.1.is_none()) && Hash::ALL.into_iter().any(is_hidden);
+    if users.is_configured(name) && !deletes_hidden {
         refuse!(
             POLICY_VIOLATION,
             "this user is part of the server's settings: change it there"
@@ -246,7 +250,7 @@ fn alter_user(call: &Call, name: &str, changes: &[UserChange<'_>]) -> Answer<()>
         if checked.iter().any(|(other, _)| *other == hash) {
             refuse!(DUPLICATE_RESOURCE, "the credential is changed twice");
         }
-        if upsertion.is_none() && users.find(name, hash)?.is_none() {
+        if upsertion.is_none() && users.find_stored(name, hash).is_none() {
             refuse!(RESOURCE_NOT_FOUND, "there is no such credential");
         }
         let credential = upsertion.map(|it| credential(hash, it)).transpose()?;

@@ -33,7 +33,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Serves a broker to Kafka's clients, until it is dropped.
 ///
-/// It has a thread for each port and each connection, and one or two more. It keeps the broker
+/// It has a thread for each port and each connection, and up to three more. It keeps the broker
 /// open. Dropping it closes the ports, answers the requests that have begun, and closes the
 /// connections. It gives up on requests that take more than five seconds, and at once on fetches
 /// and members that wait for other clients.
@@ -60,7 +60,7 @@ pub struct KafkaServer {
 
 /// A thread that keeps one of the stored tables up to date, until this is dropped.
 struct Refresher {
-    stop: Option<Sender<()>>,
+    stop: Sender<()>,
     has_ended: Receiver<()>,
 }
 
@@ -96,18 +96,19 @@ impl Refresher {
         thread::Builder::new()
             .name("annals-refresh".into())
             .spawn(repeat)?;
-        Ok(Self {
-            stop: Some(stop),
-            has_ended,
-        })
+        Ok(Self { stop, has_ended })
     }
 }
 
-impl Drop for Refresher {
-    fn drop(&mut self) {
-        self.stop = None;
-        // Without a majority, the work can take long.
-        let _ = self.has_ended.recv_timeout(CLOSE_TIMEOUT);
+/// Stops the threads, and waits a while for them. Without a majority, their work can take long.
+fn stop_all(refreshers: Vec<Refresher>) {
+    let deadline = Instant::now() + CLOSE_TIMEOUT;
+    let ends = Vec::from_iter(refreshers.into_iter().map(|it| {
+        drop(it.stop);
+        it.has_ended
+    }));
+    for has_ended in ends {
+        let _ = has_ended.recv_deadline(deadline);
     }
 }
 
@@ -240,8 +241,9 @@ impl KafkaServer {
 
     /// Takes the users, the function for permissions and the certificates from new options.
     ///
-    /// All other options stay as they are. Open connections go on, except those of users who are no
-    /// longer in the options. The new permissions apply from their next request on.
+    /// All other options stay as they are. Open connections go on with the new permissions. One is
+    /// closed at its next request if its user has no password any more, or its certificate no
+    /// authority.
     ///
     /// ```
     /// use annals::kafka::KafkaServer;
@@ -282,12 +284,7 @@ impl KafkaServer {
         }
         self.publish_certificates();
         service.gate.set_function(options.authorizer);
-        let removed = service.users.configure(options.passwords);
-        for connection in self.connections.open.lock().all.values() {
-            if (connection.principal.user()).is_some_and(|user| removed.contains(&**user)) {
-                let _ = connection.tcp.shutdown(Shutdown::Both);
-            }
-        }
+        service.users.configure(options.passwords);
         Ok(())
     }
 
@@ -374,8 +371,10 @@ impl KafkaOptions {
         server.refreshers.push(lists?);
         if service.is_login_required {
             let (store, refresh): (Work, Work) = (|it| it.ledger.store(), |it| it.ledger.refresh());
-            // After an error, the thread tries again and warns.
-            let _ = refresh(&service);
+            // After an error, the threads try again and warn.
+            let _ = service.users.refresh().and(refresh(&service));
+            let users = Refresher::start(&service, "users", |_| Ok(()), |it| it.users.refresh());
+            server.refreshers.push(users?);
             let shares = Refresher::start(&service, "shares of users", store, refresh);
             server.refreshers.push(shares?);
         }
@@ -550,6 +549,7 @@ impl Drop for KafkaServer {
             figures.certificates.remove(&port.address);
         }
         drop((figures, open));
+        stop_all(std::mem::take(&mut self.refreshers));
         // Only a connection ends a call of `accept`. If none can be made, the next client does.
         for (port, acceptor) in self.ports.iter().zip(self.acceptors.drain(..)) {
             if TcpStream::connect_timeout(&reachable(port.address), CLOSE_TIMEOUT).is_ok() {

@@ -3,8 +3,9 @@
 use crate::certificate::Validity;
 use crate::{Error, Result};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::WebPkiClientVerifier;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig, ServerConnection};
 use std::fmt;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ const AUTHORITY: &str = "the authority of the clients";
 pub struct ServerTls {
     config: Arc<ServerConfig>,
     identity: Arc<Identity>,
+    verifier: Arc<dyn ClientCertVerifier>,
     /// That of the certificate which expires first.
     pub(crate) validity: Validity,
     pub(crate) accepts_certificates: bool,
@@ -99,17 +101,36 @@ impl ServerTls {
                 .map_err(|error| invalid(AUTHORITY, error))?;
         }
         let (certificates, key) = (identity.certificates.clone(), identity.key.clone_key());
-        let config = ServerConfig::builder_with_provider(provider)
+        let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map(|it| it.with_client_cert_verifier(verifier))
+            .map(|it| it.with_client_cert_verifier(verifier.clone()))
             .and_then(|it| it.with_single_cert(certificates, key))
             .map_err(|error| invalid("the certificate and its key", error))?;
+        if accepts_certificates {
+            // A resumed session would log in with a certificate that nobody has checked again.
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            config.send_tls13_tickets = 0;
+        }
         Ok(Self {
             config: Arc::new(config),
+            verifier,
             identity,
             validity,
             accepts_certificates,
         })
+    }
+
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.config, &other.config)
+    }
+
+    /// Whether a client could log in with these certificates now.
+    pub(crate) fn accepts(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let verify = |(own, others)| {
+            self.verifier
+                .verify_client_cert(own, others, UnixTime::now())
+        };
+        self.accepts_certificates && chain.split_first().is_some_and(|it| verify(it).is_ok())
     }
 
     /// The state of a new connection, before its handshake.

@@ -100,21 +100,19 @@ impl<'a> ProducerCall<'a> {
         let Coordination { call, groups, .. } = &self.coordination;
         let is_new = groups.read_transactions(|all| all.get(&self.id).is_none());
         let claim = || claim(call, LIMIT, Some(self.id.clone()), is_new.into());
-        let (refusal, Some(user)) = (claim(), call.user()) else {
-            return Ok(None);
-        };
-        let Err(refusal) = refusal else {
-            return refusal;
+        let (refusal, user) = match (claim(), call.user()) {
+            (Err(refusal), Some(user)) => (refusal, user),
+            (claimed, _) => return claimed,
         };
         let ledger = &call.service().ledger;
         let mut idle = groups.read(Coordinator::idle_ids);
-        ledger.retain_owned(LIMIT, user, &mut idle);
+        ledger.retain_owned(LIMIT, user, &mut idle, |id| id);
         if idle.is_empty() || call.cluster().leaders().has_old_servers {
             // A user without ids has to get one, even if the coordinator forgets others for it.
             let mut unfinished = groups.read_transactions(|all| {
                 Vec::from_iter(all.unfinished().map(|(id, _)| id.clone()))
             });
-            ledger.retain_owned(LIMIT, user, &mut unfinished);
+            ledger.retain_owned(LIMIT, user, &mut unfinished, |id| id);
             return if unfinished.is_empty() {
                 Ok(None)
             } else {

@@ -8,15 +8,19 @@ use crate::Result;
 use crate::broker::Broker;
 use crate::kafka::scram::{Credential, Hash, secret_bytes};
 use crate::kafka::stored::{Change, StoredTable};
+use crate::table::Table;
 use crate::topic::USERS_TOPIC;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-pub(crate) type Credentials = BTreeMap<(String, Hash), Credential>;
+/// By the name of the user.
+pub(crate) type Credentials = BTreeMap<String, BTreeMap<Hash, Credential>>;
 
 pub(crate) struct Users {
     configured: Mutex<Credentials>,
-    stored: StoredTable,
+    /// A copy of `table`, so that no login waits for the leader of that topic.
+    stored: Mutex<Credentials>,
+    table: StoredTable,
     /// Salts are derived from this, so that a user who does not exist has a constant one, too.
     salt_key: [u8; 32],
 }
@@ -25,31 +29,54 @@ impl Users {
     pub(crate) fn new(broker: &Broker, passwords: BTreeMap<String, String>) -> Result<Self> {
         let users = Self {
             configured: Mutex::default(),
-            stored: StoredTable::new(broker, USERS_TOPIC),
+            stored: Mutex::default(),
+            table: StoredTable::new(broker, USERS_TOPIC),
             salt_key: secret_bytes()?,
         };
         users.configure(passwords);
         Ok(users)
     }
 
-    /// Replaces the users of the options. Returns the names of those that are gone.
-    pub(crate) fn configure(&self, passwords: BTreeMap<String, String>) -> BTreeSet<String> {
-        let mut new = Credentials::new();
-        for (name, password) in &passwords {
-            for hash in Hash::ALL {
-                let credential = Credential::from_password(hash, password, self.salt(name, hash));
-                new.insert((name.clone(), hash), credential);
-            }
-        }
-        let old = std::mem::replace(&mut *self.configured.lock(), new);
-        let names = old.into_keys().map(|(name, _)| name);
-        names.filter(|name| !passwords.contains_key(name)).collect()
+    /// Replaces the users of the options.
+    pub(crate) fn configure(&self, passwords: BTreeMap<String, String>) {
+        let derive = |(name, password): (String, String)| {
+            let credential =
+                |hash| Credential::from_password(hash, &password, self.salt(&name, hash));
+            let credentials = Hash::ALL.map(|hash| (hash, credential(hash)));
+            (name, credentials.into())
+        };
+        let configured = passwords.into_iter().map(derive).collect();
+        *self.configured.lock() = configured;
     }
 
-    /// Whether the user is from the options. No client can change such a user.
+    /// Takes over the changes of the stored users. In a cluster, this waits for a leader.
+    pub(crate) fn refresh(&self) -> Result<()> {
+        let entry = |(key, value): (&[u8], &[u8])| {
+            let (number, name) = key.split_first()?;
+            let hash = Hash::ALL.into_iter().find(|it| *it as u8 == *number)?;
+            Some((String::from_utf8(name.to_vec()).ok()?, hash, decode(value)?))
+        };
+        self.table.read_if_changed(|table| {
+            let (entries, mut stored) = (
+                table.into_iter().flat_map(<Table>::iter),
+                Credentials::new(),
+            );
+            for (name, hash, credential) in entries.filter_map(entry) {
+                stored.entry(name).or_default().insert(hash, credential);
+            }
+            *self.stored.lock() = stored;
+            Ok(())
+        })
+    }
+
+    /// Whether the user is from the options. No client can give such a user a password.
     pub(crate) fn is_configured(&self, name: &str) -> bool {
-        let key = (name.to_owned(), Hash::Sha256);
-        self.configured.lock().contains_key(&key)
+        self.configured.lock().contains_key(name)
+    }
+
+    /// Whether the user has any password.
+    pub(crate) fn exists(&self, name: &str) -> bool {
+        self.is_configured(name) || self.stored.lock().contains_key(name)
     }
 
     fn salt(&self, name: &str, hash: Hash) -> Vec<u8> {
@@ -57,14 +84,14 @@ impl Users {
     }
 
     /// The user's credential for one hash function, if there is one.
-    pub(crate) fn find(&self, name: &str, hash: Hash) -> Result<Option<Credential>> {
-        if let Some(credential) = self.configured.lock().get(&(name.to_owned(), hash)) {
-            return Ok(Some(credential.clone()));
-        }
-        let found = self
-            .stored
-            .read(|table| table.latest(&key(name, hash)).and_then(decode))?;
-        Ok(found.flatten())
+    pub(crate) fn find(&self, name: &str, hash: Hash) -> Option<Credential> {
+        let configured = self.configured.lock().get(name).map(|it| it[&hash].clone());
+        configured.or_else(|| self.find_stored(name, hash))
+    }
+
+    /// Like [`Users::find`], also if a user of the options hides the stored one.
+    pub(crate) fn find_stored(&self, name: &str, hash: Hash) -> Option<Credential> {
+        self.stored.lock().get(name)?.get(&hash).cloned()
     }
 
     /// Stands in for a user who does not exist, so that a login does not reveal who does.
@@ -73,16 +100,8 @@ impl Users {
     }
 
     pub(crate) fn all(&self) -> Result<Credentials> {
-        let entry = |(key, value): (&[u8], &[u8])| {
-            let (number, name) = key.split_first()?;
-            let hash = Hash::ALL.into_iter().find(|it| *it as u8 == *number)?;
-            let name = String::from_utf8(name.to_vec()).ok()?;
-            Some(((name, hash), decode(value)?))
-        };
-        let stored = self
-            .stored
-            .read(|table| table.iter().filter_map(entry).collect())?;
-        let mut all: Credentials = stored.unwrap_or_default();
+        self.refresh()?;
+        let mut all = self.stored.lock().clone();
         all.extend(self.configured.lock().clone());
         Ok(all)
     }
@@ -94,7 +113,8 @@ impl Users {
             key: key(name, *hash),
             value: credential.as_ref().map(encode),
         });
-        self.stored.store(&Vec::from_iter(changes))
+        self.table.store(&Vec::from_iter(changes))?;
+        self.refresh()
     }
 }
 

@@ -276,7 +276,11 @@ fn users_change_at_a_signal_and_their_acts_are_events_and_metrics() -> Result<()
     for wrong in ["[users.a", ""] {
         write(wrong)?;
         server.signal("HUP");
-        server.await_event("the server keeps its");
+        assert!(
+            !server
+                .await_event("the server keeps its")
+                .contains("were read again")
+        );
         connect("a", "b")?;
     }
     write(
@@ -293,6 +297,7 @@ fn users_change_at_a_signal_and_their_acts_are_events_and_metrics() -> Result<()
     for event in [
         ["has logged in", r#"user="shop""#],
         ["access was denied", r#"user="shop""#],
+        ["console has failed", r#"user="a""#],
         ["has deleted a topic", r#"user="a""#],
     ] {
         assert!(

@@ -50,6 +50,7 @@ CLUSTER_MEMORY_MAX = MEMORY_MAX + 3 * 256
 FILES_MAX = 4096
 TIMEOUT = 120
 OFFSET_COMMIT, OFFSET_FETCH, JOIN_GROUP, DESCRIBE_GROUPS, CREATE_TOPICS, DELETE_TOPICS = 8, 9, 11, 15, 19, 20
+FETCH = 1
 PRODUCE, LIST_OFFSETS, METADATA, SASL_HANDSHAKE, INIT_PRODUCER_ID, SASL_AUTHENTICATE = 0, 2, 3, 17, 22, 36
 
 
@@ -143,6 +144,17 @@ def unread_responses():
     hold(map(ask, range(30)))
 
 
+def unread_records():
+    def fetch(_):
+        connection = Connection()
+        topics = array([string("shop.wide") + array([pack("iqi", 0, 0, 16 << 20)])])
+        for _ in range(8):
+            connection.send(FETCH, 4, pack("iiiib", -1, 100, 1, 16 << 20, 0) + topics)
+        return connection
+
+    hold(map(fetch, range(200)))
+
+
 def large_members(numbers=itertools.count()):
     connection = Connection()
     for size in (4_000_000, 1_000_000, 100_000, 10_000, 1000, 0):
@@ -196,7 +208,7 @@ def denied_requests():
 FILLING_ATTACKS = [large_members, large_offsets, many_transactional_ids]
 OTHER_ATTACKS = [
     idle_strangers, strangers_at_the_other_ports, failed_logins, malformed_requests, announced_requests,
-    many_connections, unread_responses, large_topics, searches_by_time, denied_requests,
+    many_connections, unread_responses, unread_records, large_topics, searches_by_time, denied_requests,
 ]
 
 
@@ -269,7 +281,7 @@ def start_new_clients():
         writer = Producer(victim(**{"transactional.id": f"billing{number}"}))
         writer.init_transactions(TIMEOUT)
         writer.begin_transaction()
-        writer.produce(name, b"42")
+        writer.produce(name, bytes(200_000))
         writer.commit_transaction(TIMEOUT)
         newcomers.append(number)
         is_over.wait(2)
@@ -313,6 +325,10 @@ try:
     zeros = Producer(client("shop", **{"compression.type": "zstd", "message.max.bytes": 70_000_000}))
     zeros.produce("shop.zeros", bytes(60_000_000), partition=0)
     assert zeros.flush(TIMEOUT) == 0
+    plain = Producer(client("shop"))
+    for _ in range(16):
+        plain.produce("shop.wide", bytes(900_000), partition=0)
+    assert plain.flush(TIMEOUT) == 0
     producer = Producer(victim(**{"enable.idempotence": True, "linger.ms": 0}))
     consumer = member("billing")
     exchange_records(1)

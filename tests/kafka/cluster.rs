@@ -671,3 +671,28 @@ fn the_catalog_applies_other_commands_while_a_large_topic_comes_and_goes() -> Re
     }
     Ok(())
 }
+
+#[test]
+fn a_user_who_asks_all_brokers_at_once_gets_only_a_share_of_the_partitions() {
+    let mut three = Three::start(1);
+    let options = crate::security::with_alice().partitions_max(400);
+    let bind = |broker| options.clone().bind(broker, "127.0.0.1:0").unwrap();
+    three.servers = three.brokers.iter().map(bind).collect();
+    let mut clients = [1, 2, 3].map(|number| {
+        let mut client = three.client(number);
+        crate::security::plain(&mut client, "\0alice\0secret").unwrap();
+        wait_for("all addresses", || {
+            (client.call(12, metadata("orders")).brokers.len() == 3).then_some(())
+        });
+        client
+    });
+    for count in [190, 60] {
+        for (number, client) in clients.iter_mut().enumerate() {
+            client.send(7, &admin::create(&format!("t{number}-{count}"), count, &[]));
+        }
+        let codes = clients
+            .each_mut()
+            .map(|it| it.receive::<CreateTopicsResponse>(7).topics[0].error_code);
+        assert_eq!(codes.contains(&0), count == 60, "{codes:?}");
+    }
+}

@@ -38,7 +38,7 @@ fn exchange(client: &mut Client<impl Read + Write>, token: &str) -> Result<Strin
     }
 }
 
-fn plain(client: &mut Client<impl Read + Write>, token: &str) -> Result<(), i16> {
+pub fn plain(client: &mut Client<impl Read + Write>, token: &str) -> Result<(), i16> {
     assert_eq!(client.call(1, handshake("PLAIN")).error_code, 0);
     exchange(client, token).map(drop)
 }
@@ -277,8 +277,18 @@ fn added_users_are_stored_where_no_client_can_reach_them() {
     let request = message!(AlterUserScramCredentialsRequest {
         deletions: vec![deletion]
     });
-    let codes = [(); 2].map(|()| bob.call(0, request.clone()).results[0].error_code);
-    assert_eq!(codes, [0, 91]);
+    // A user of the options hides the stored one, which can still be deleted.
+    fixture
+        .server
+        .reload(with_alice().user("bob", "other"))
+        .unwrap();
+    assert_eq!(bob.call(0, request.clone()).results[0].error_code, 0);
+    fixture.server.reload(with_alice()).unwrap();
+    assert!(is_refused(bob));
+    assert_eq!(
+        logged_in(&fixture, "alice").call(0, request).results[0].error_code,
+        91
+    );
     assert_eq!(plain(&mut fixture.client(), "\0bob\0secret"), Err(58));
 }
 
@@ -448,6 +458,16 @@ fn a_certificate_names_its_user_and_leaves_no_other_port_open() {
         assert!(is_refused(tls_client(address, "cluster", Some("stranger"))));
         assert!(is_refused(tls_client(address, "cluster", None)));
         assert!(is_refused(fixture.client()));
+        // A ticket would let the client resume its session with a certificate that has expired.
+        assert_eq!(client.stream.conn.tls13_tickets_received(), 0);
+
+        let tls = self::tls().client_authority(pem("renewed/ca")).unwrap();
+        let listener = Listener::new("secure", "127.0.0.1:0").tls(tls);
+        fixture
+            .server
+            .reload(KafkaOptions::new().listener(listener))
+            .unwrap();
+        assert!(is_refused(client));
     }
 }
 

@@ -64,6 +64,9 @@ fn a_user_gets_only_a_share_of_the_offsets() -> annals::Result<()> {
     // Each of the groups would get an offset for each new partition.
     let grown = alice.call(3, admin::grow("wide", 4000));
     assert_eq!(grown.results[0].error_code, POLICY_VIOLATION);
+    // They do not count for the share of another user.
+    let grown = logged_in(&fixture, "bob").call(3, admin::grow("wide", 1500));
+    assert_eq!(grown.results[0].error_code, 0);
     Ok(())
 }
 
@@ -160,4 +163,23 @@ fn a_user_who_reads_no_responses_holds_up_only_itself() {
         waiting.receive::<MetadataResponse>(12).topics[0].error_code,
         0
     );
+}
+
+#[test]
+fn a_user_who_reads_no_fetches_blocks_no_batch_of_another() -> annals::Result<()> {
+    let options = with_two_users().request_bytes_max(8 << 20);
+    let fixture = Fixture::with(options.memory_bytes_max(32 << 20));
+    let options = TopicOptions::new().batch_bytes_max(8 << 20);
+    fixture.broker.create_topic("large", options)?;
+    let mut bob = logged_in(&fixture, "bob");
+    assert_eq!(bob.produce("large", 0, large_batch(7_500_000)).0, 0);
+    let hoard = |_| {
+        let mut client = logged_in(&fixture, "alice");
+        client.send(12, &fetch("large", 0, 0));
+        client.stream.peek(&mut [0]).unwrap();
+        client
+    };
+    let _hoarders = Vec::from_iter((0..8).map(hoard));
+    assert_eq!(bob.produce("large", 0, large_batch(7_500_000)).0, 0);
+    Ok(())
 }

@@ -23,13 +23,16 @@ use std::io::Write;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 
 const DEFAULT_KAFKA_ADDRESS: &str = "127.0.0.1:9092";
 
 /// How often a server checks that its broker can go on, and looks for new certificates.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Renewed certificates that could not be used are read again after this time.
+const RELOAD_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -216,30 +219,38 @@ impl<'a> Server<'a> {
         }
 
         let mut outcome = Ok(());
+        let mut retry_at = None;
         while outcome.is_ok() && !signals.wait_for_stop(CHECK_INTERVAL) {
             if signals.take_reload() {
-                self.reload_file(&mut running);
-                certificates = Watched::new(self.certificate_paths(&running.file));
-            } else if certificates.has_changed() {
-                running.reload(running.file.clone());
+                let watched_before = self.certificate_paths(&running.file);
+                report_reload(running.reload(self.read_file_again()));
+                let paths = self.certificate_paths(&running.file);
+                if paths != watched_before {
+                    certificates = Watched::new(paths);
+                }
+            } else if certificates.has_changed() || retry_at.is_some_and(|it| it <= Instant::now())
+            {
+                let result = running.reload(Ok(running.file.clone()));
+                retry_at = result.is_err().then(|| Instant::now() + RELOAD_RETRY_DELAY);
+                report_reload(result);
             }
             outcome = running.ensure_alive();
         }
         outcome.and(running.close())
     }
 
-    fn reload_file(&self, running: &mut Running) {
-        let file = self.listeners.config.as_deref().map(File::read).transpose();
-        let file = file.map(Option::unwrap_or_default).unwrap_or_else(|error| {
-            tracing::error!(%error, "the file was not read again, so the server keeps its users");
-            running.file.clone()
-        });
+    fn read_file_again(&self) -> Result<File, String> {
+        let file = self
+            .listeners
+            .config
+            .as_deref()
+            .map(File::read)
+            .transpose()?;
+        let file = file.unwrap_or_default();
         if self.file.needs_restart(&file) {
-            tracing::warn!(
-                "only users and certificates are read again: other changes need a restart"
-            );
+            tracing::warn!("only users and certificates can change: the rest needs a restart");
         }
-        running.reload(file);
+        Ok(file)
     }
 
     fn certificate_paths(&self, file: &File) -> Vec<PathBuf> {
@@ -423,22 +434,23 @@ fn is_local(address: &str) -> bool {
     resolved.is_ok_and(|mut all| all.all(|it| it.ip().to_canonical().is_loopback()))
 }
 
+fn report_reload(result: Result<(), String>) {
+    match result {
+        Ok(()) => tracing::info!("users and certificates were read again"),
+        Err(error) => tracing::error!(%error, "the server keeps its old users or certificates"),
+    }
+}
+
 impl Running {
-    /// Takes users and certificates from the files. After a mistake, the old ones stay.
-    fn reload(&mut self, file: File) {
+    /// Takes users and certificates from the files. A mistake leaves its own part as it was.
+    fn reload(&mut self, file: Result<File, String>) -> Result<(), String> {
+        let result = file.and_then(|file| self.take_users(&file).map(|()| self.file = file));
         #[cfg(feature = "cluster")]
-        if let Some(Err(error)) = self.cluster.as_ref().map(|it| it.reload_certificates()) {
-            tracing::error!(%error, "the broker keeps its old certificate for the cluster");
+        if let Some(joined) = &self.cluster {
+            let reloaded = joined.reload_certificates();
+            return result.and(reloaded.map_err(|error| error.to_string()));
         }
-        match self.take_users(&file) {
-            Ok(()) => {
-                self.file = file;
-                tracing::info!("users and certificates were read again");
-            }
-            Err(error) => {
-                tracing::error!(%error, "the server keeps its old users and certificates")
-            }
-        }
+        result
     }
 
     fn take_users(&self, file: &File) -> Result<(), String> {
