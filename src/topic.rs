@@ -53,6 +53,7 @@ pub(crate) enum Removal {
     /// A topic with more than [`STEP_PARTITIONS`] only loses its name, and the caller removes it.
     InSteps,
 }
+
 /// The file with id and settings.
 const FILE: &str = "topic";
 const NEW_FILE: &str = "topic-new";

@@ -189,7 +189,8 @@ impl KafkaOptions {
         /// The default is 512 MiB. It must not be less than `request_bytes_max`. At the limit,
         /// large requests wait and fetches return fewer records. Messages up to 64 KiB are not
         /// counted. A user gets half of what the other users leave. Without users, a fetch can
-        /// always return one batch. Other large responses, such as descriptions, can take half as much again.
+        /// always return one batch. Other large responses, such as descriptions, can take half as
+        /// much again.
         #[doc(alias = "queued.max.request.bytes")]
         memory_bytes_max: usize => memory_bytes_max;
 

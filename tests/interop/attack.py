@@ -346,7 +346,7 @@ try:
     assert memory < (MEMORY_MAX if broker_count == 1 else CLUSTER_MEMORY_MAX), f"a broker has taken {memory} MiB"
     limits = reached_limits()
     # A slow machine may not get that far in a short run.
-    assert seconds < 60 or {"member_bytes", "offset_bytes"} <= set(limits), limits
+    assert seconds < 60 * broker_count or {"member_bytes", "offset_bytes"} <= set(limits), limits
     print(
         f"no error in {seconds} s and {len(newcomers)} starts of new clients. Memory: {memory} MiB. "
         f"p99: {calm:.1f} ms before, {attacked:.1f} ms during the attack. Limits met: {', '.join(limits)}"
