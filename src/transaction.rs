@@ -392,7 +392,8 @@ impl<'a> Transaction<'a> {
     /// # Errors
     /// After any error, the transaction cannot be committed. Drop it, and poll each consumer whose
     /// positions the next one gets.
-    /// - `Fenced`: the consumer has lost a partition with records that no commit covers.
+    /// - `Fenced`: the consumer has lost a partition with records that no commit covers, or another
+    ///   one has committed a partition that was assigned by hand.
     /// - `Conflict`: an earlier transaction has failed, and the program may have dropped some of
     ///   the records. They come again with the next poll.
     /// - `InvalidInput`: the consumer has no group, or commits automatically, or its earlier
@@ -406,9 +407,10 @@ impl<'a> Transaction<'a> {
     /// Like [`send_positions`](Self::send_positions), for what a stream has finished.
     ///
     /// The stream has to be [`transactional`](ConsumerOptions::transactional). Give each delivery
-    /// its outcome first. If the transaction is aborted, the acknowledged records come again, and
-    /// those that have failed keep their count of attempts. A delivery that an abort drops uses up
-    /// no attempt, because it may not be the cause. So call [`retry`](crate::Delivery::retry) or
+    /// its outcome first. If the transaction is aborted, all its records come again, so drop the
+    /// deliveries that are left. Those that have failed keep their count of attempts. A delivery that
+    /// an abort drops uses up no attempt, because it may not be the cause. So
+    /// call [`retry`](crate::Delivery::retry) or
     /// [`reject`](crate::Delivery::reject) on the one that has failed, before you return its error.
     ///
     /// An error of the stream outside of a transaction counts as an abort. So a loop that logs

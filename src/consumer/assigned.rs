@@ -384,7 +384,8 @@ impl Assigned {
                     }
                 }
                 Err(error) if error.kind() == ErrorKind::OutOfRange => {
-                    let reset = if self.truncated_at.is_none() && reader.has_missed_any() {
+                    let is_below_start = self.truncated_at.is_none() && reader.has_missed_any();
+                    let reset = if is_below_start {
                         options.reset_below_start
                     } else {
                         options.reset_beyond_end
@@ -395,10 +396,14 @@ impl Assigned {
                         Reset::Error => return Err(error.at(&self.partition)),
                     };
                     let from_offset = self.position;
+                    if is_below_start && reset == Reset::Earliest && options.is_transactional() {
+                        self.ensure_start_is_ahead()?;
+                    }
                     let earlier = self.progress.clone();
                     self.seek(start)?;
                     if self.position < from_offset {
                         self.keep_unsettled(earlier);
+                        self.must_commit = true;
                         self.unfinished.forget_from(self.position);
                     }
                     self.announce_reset(options, from_offset, &error);
@@ -420,6 +425,21 @@ impl Assigned {
             .upkeep()
             .add(Duration::ZERO, Arc::downgrade(&self.signal.sleeper));
         Ok(false)
+    }
+
+    /// After a missed tombstone, the start of the log lies before records that have results already.
+    #[cold]
+    fn ensure_start_is_ahead(&self) -> Result<()> {
+        let (partition, position) = (&self.partition, self.position);
+        if (self.log.as_ref()).is_some_and(|log| log.known_offsets().start < position) {
+            bail!(
+                OutOfRange,
+                "the consumer has missed tombstones of {partition}, and to read it all again would \
+                 double the results of earlier transactions: seek to offset {position} to go on, or \
+                 to the start"
+            );
+        }
+        Ok(())
     }
 
     #[cold]

@@ -182,6 +182,10 @@ impl Outcomes {
         states.filter_map(|(state, index)| (state.load(Acquire) & FINISHED == 0).then_some(index))
     }
 
+    pub(super) fn is_finished(&self, index: usize) -> bool {
+        self.states[index].load(Acquire) & FINISHED != 0
+    }
+
     pub(super) fn finish(&self, index: usize) {
         self.states[index].fetch_or(SETTLED | FINISHED, Release);
     }

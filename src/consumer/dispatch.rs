@@ -397,6 +397,8 @@ impl Queue {
                 }
                 Failure::Retry(_) if has_retries => unfinished.delay(failed, Step::Deliver, due),
                 _ if has_topic => self.send_dead_letter(unfinished, failed, now),
+                // The error could abort each transaction before the record comes again.
+                _ if failed.is_reported => self.try_again(unfinished, failed, Step::Deliver, due),
                 _ => {
                     let problem = match failed.failure {
                         Failure::Dropped => "is not finished, and will be delivered again",

@@ -29,6 +29,9 @@ use std::sync::Arc;
 use std::task::{Wake, Waker};
 use std::time::Instant;
 
+/// So many aborts in a row that go back to one offset cause a warning.
+const REPEATED_REWINDS_MAX: u32 = 10;
+
 /// How far one partition is settled. A seek beyond the unsettled records replaces it.
 #[derive(Clone, Default)]
 pub(super) struct Progress {
@@ -45,6 +48,8 @@ pub(super) struct Progress {
     held_end: u64,
     /// Taken over from [`Marks::in_doubt`]. The partition is not read while this is set.
     awaited: Option<u64>,
+    /// Where the last abort has led, and how many in a row have led there.
+    rewinds: (u64, u32),
 }
 
 /// The part of [`Progress`] that transactions and commits change, possibly in other threads.
@@ -166,6 +171,8 @@ struct LinkState {
     may_hold_records: bool,
     /// A poll has failed after records, before the consumer had a producer.
     has_failed_poll: bool,
+    /// The offsets of the group were found to fit, since the consumer has had this producer.
+    has_checked_offsets: bool,
     /// Each transaction gets this error until the consumer has gone back.
     refusal: Option<Error>,
 }
@@ -281,6 +288,43 @@ impl Consumer {
             Some((aborts, _)) => aborts.note_error(),
             None => state.has_failed_poll |= state.may_hold_records,
         }
+    }
+
+    /// Refuses the open transaction if it may have results of deliveries from before an abort.
+    pub(super) fn note_late_acks(&mut self) {
+        for assigned in &mut self.partitions {
+            if let Some(offset) = assigned.unfinished.find_late_ack() {
+                self.link.lock().refusal = Some(error!(
+                    Conflict,
+                    "offset {offset} of {} was delivered before an abort and acknowledged after it, \
+                     so it could have two results: abort this transaction too, and drop all \
+                     deliveries after each abort",
+                    assigned.partition
+                ));
+            }
+        }
+    }
+
+    /// Fails if the group has moved on in a partition that was assigned by hand. Only members are
+    /// fenced by their group, and each new producer may follow another instance of the program.
+    fn ensure_not_overtaken(&self) -> Result<()> {
+        let group = self.group()?;
+        let is_at_risk = |it: &&Assigned| it.owner.is_none() && !it.must_commit;
+        for assigned in self.committable().filter(is_at_risk) {
+            let (partition, settled) = (&assigned.partition, assigned.progress.settled());
+            let committed = group.fetch_committed(partition, assigned.topic_id)?;
+            let is_foreign =
+                |offset: &u64| *offset > settled && assigned.committed != Some(*offset);
+            if let Some(offset) = committed.map(|it| it.offset).filter(is_foreign) {
+                bail!(
+                    Fenced,
+                    "another consumer of the group has committed offset {offset} of {partition}, \
+                     and this one would repeat its results from offset {settled} on: build the \
+                     consumer again, after its producer"
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Notes that the consumer is losing a partition, whose position it cannot send afterwards.
@@ -448,6 +492,21 @@ impl Assigned {
         let offset = offset.min(self.finished_end());
         self.unfinished.rewind();
         self.put_back(offset);
+        let (last, count) = &mut self.progress.rewinds;
+        *count = if *last == offset {
+            count.saturating_add(1)
+        } else {
+            1
+        };
+        *last = offset;
+        if *count == REPEATED_REWINDS_MAX {
+            tracing::warn!(
+                partition = %self.partition,
+                offset,
+                "aborts bring the same records back again and again: a transaction has to be \
+                 committed also if its records have no results"
+            );
+        }
     }
 
     /// Follows a seek, which has replaced the `earlier` progress.
@@ -540,6 +599,10 @@ impl Inputs {
             }
             state.ensure_next_poll_is_not_passed(consumer, &offsets)?;
         }
+        if !state.has_checked_offsets {
+            consumer.ensure_not_overtaken()?;
+            state.has_checked_offsets = true;
+        }
         let (commit, records) = consumer.build_commit(CommitKind::Explicit, offsets)?;
 
         state.is_in_transaction = true;
@@ -623,6 +686,7 @@ impl LinkState {
         }
         let counts = aborts.counts();
         self.producer = Some((aborts.clone(), counts));
+        self.has_checked_offsets = false;
         // A consumer that is going to go back has missed nothing.
         let has_missed_abort = !self.is_aborted
             && (self.first_poll_at.zip(counts.last_at)).is_some_and(|(poll, abort)| poll <= abort);

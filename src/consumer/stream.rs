@@ -365,6 +365,7 @@ impl<T> RecordStream<T> {
     /// can then take.
     pub(crate) fn prepare_for_transaction(&mut self) -> Result<&Consumer> {
         self.dispatcher.finish_failures()?;
+        self.dispatcher.consumer.note_late_acks();
         Ok(self.consumer())
     }
 

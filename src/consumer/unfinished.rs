@@ -31,6 +31,8 @@ pub(super) struct Unfinished {
     abandoned: Option<u64>,
     /// What has become of records that an abort brings back, by their offsets.
     earlier: BTreeMap<u64, Earlier>,
+    /// The deliveries from before an abort that the program may still have, with their indexes.
+    outdated: Vec<(Arc<Outcomes>, Vec<usize>)>,
 }
 
 /// What a transactional stream remembers of a record across aborts. Otherwise a record whose
@@ -42,6 +44,7 @@ pub(super) enum Earlier {
     Failed {
         attempt: u32,
         failure: Failure,
+        is_reported: bool,
     },
 }
 
@@ -50,6 +53,8 @@ pub(super) struct Failed {
     pub(super) record: OwnedRecord,
     pub(super) attempt: u32,
     pub(super) failure: Failure,
+    /// The stream has dealt with this failure before an abort, so it causes no second error.
+    pub(super) is_reported: bool,
 }
 
 /// What happens to a failed record after its delay.
@@ -124,14 +129,19 @@ impl Unfinished {
             for (index, failure) in outcomes.take_failures() {
                 outcomes.finish(index);
                 let record = outcomes.records.get(index);
-                let attempt = match self.earlier.remove(&record.offset()) {
-                    Some(Earlier::Failed { attempt, .. }) => attempt,
-                    _ => outcomes.attempt,
+                let (attempt, is_reported) = match self.earlier.remove(&record.offset()) {
+                    Some(Earlier::Failed {
+                        attempt,
+                        is_reported,
+                        ..
+                    }) => (attempt, is_reported),
+                    _ => (outcomes.attempt, false),
                 };
                 all.push(Failed {
                     record: record.detach(),
                     attempt,
                     failure,
+                    is_reported,
                 });
             }
         }
@@ -169,7 +179,7 @@ impl Unfinished {
         // A program that leaves its loop at one record also drops all others that it has. So these
         // keep the attempts that they had before.
         for mut failed in dropped.into_iter().filter(|it| it.attempt > 1) {
-            failed.attempt -= 1;
+            (failed.attempt, failed.is_reported) = (failed.attempt - 1, true);
             failed.failure = Failure::Retry(failed.failure.reason().into());
             declined.push(failed);
         }
@@ -181,12 +191,36 @@ impl Unfinished {
             let offset = failed.record.offset();
             rewound.earlier.insert(offset, Earlier::SetAside);
         }
-        for failed in declined.iter().chain(self.failed()) {
-            let (attempt, failure) = (failed.attempt, failed.failure.clone());
-            let earlier = Earlier::Failed { attempt, failure };
+        let declined = declined.iter().map(|it| (it, it.is_reported));
+        for (failed, is_reported) in declined.chain(self.failed().map(|it| (it, true))) {
+            let earlier = Earlier::Failed {
+                attempt: failed.attempt,
+                failure: failed.failure.clone(),
+                is_reported,
+            };
             rewound.earlier.insert(failed.record.offset(), earlier);
         }
+        // The transactions with the results of earlier late acknowledgements are aborted too.
+        let outdated = self.outdated.iter().map(|(outcomes, _)| outcomes);
+        let all = outdated.chain(self.open.iter().map(|(outcomes, _)| outcomes));
+        let held = all.filter(|outcomes| Arc::strong_count(outcomes) > 1);
+        rewound.outdated = held
+            .map(|it| (it.clone(), it.unfinished(0).collect()))
+            .collect();
         *self = rewound;
+    }
+
+    /// The offset of a delivery from before the last abort that was acknowledged after it. Its record
+    /// comes again, so it could get two results.
+    pub(super) fn find_late_ack(&mut self) -> Option<u64> {
+        let mut found = None;
+        self.outdated.retain(|(outcomes, indexes)| {
+            let is_held = Arc::strong_count(outcomes) > 1;
+            let index = indexes.iter().find(|index| outcomes.is_finished(**index));
+            found = found.or(index.map(|index| outcomes.records.get(*index).offset()));
+            is_held
+        });
+        found
     }
 
     /// Forgets what has become of the records from `offset` on, because others may replace them.

@@ -6,7 +6,7 @@ use crate::{Error, Result};
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 
-/// A further port of a server, with its own advertised address and its own certificate.
+/// A further port of a server, with its own address and certificate.
 ///
 /// Use it if clients inside and outside of a network need different addresses, or during a move to
 /// TLS. All ports have the same users and permissions. A client is sent to the listeners with the

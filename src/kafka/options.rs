@@ -216,7 +216,9 @@ impl KafkaOptions {
         /// brokers, one topic gets at most an Nth of that, because each broker can create one at once.
         partitions_max: usize => partitions_max;
 
-        /// The most partitions that a client can give to one topic. The default is 4,000.
+        /// The most partitions that a client can give to one topic.
+        ///
+        /// The default is 4,000.
         topic_partitions_max: u32 => topic_partitions_max;
     }
 

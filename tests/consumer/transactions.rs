@@ -203,6 +203,107 @@ fn reopened(disk: &SimDisk, clock: &annals::Clock) -> Result<Copier> {
 }
 
 #[test]
+fn a_record_comes_again_although_its_error_aborts_the_transaction() -> Result<()> {
+    let copier = Copier::new(with_threads(), 1, 3)?;
+    let mut producer = copier.producer()?;
+    let stream = copier.member().transactional(&producer).stream()?;
+    let (mut stream, mut must_fail) = (stream.retries(0, NOW), true);
+    let mut copy_all = || -> Result<()> {
+        let mut transaction = producer.begin()?;
+        let mut count = 0;
+        while count < 3 {
+            let delivery = stream.poll(LONG)?.unwrap();
+            if delivery.to_ref().offset() != 1 || !std::mem::take(&mut must_fail) {
+                transaction.send(&copier.copies, delivery.to_ref())?;
+                delivery.ack();
+                count += 1;
+            }
+        }
+        transaction.send_acks(&mut stream)?;
+        transaction.commit()
+    };
+    assert_eq!(copy_all().unwrap_err().kind(), ErrorKind::Unacknowledged);
+    copy_all()?;
+    assert_eq!(copier.copied(), [0, 1, 2]);
+    Ok(())
+}
+
+#[test]
+fn a_delivery_that_is_kept_across_an_abort_doubles_nothing() -> Result<()> {
+    let copier = Copier::new(with_threads(), 1, 1)?;
+    let mut producer = copier.producer()?;
+    let mut stream = copier.member().transactional(&producer).stream()?;
+    let mut queue = vec![stream.poll(LONG)?.unwrap()];
+    producer.begin()?.abort()?;
+    let mut copy_all = || -> Result<()> {
+        let mut transaction = producer.begin()?;
+        queue.extend(stream.poll(LONG)?);
+        for delivery in queue.drain(..) {
+            transaction.send(&copier.copies, delivery.to_ref())?;
+            delivery.ack();
+        }
+        transaction.send_acks(&mut stream)?;
+        transaction.commit()
+    };
+    assert_eq!(copy_all().unwrap_err().kind(), ErrorKind::Conflict);
+    copy_all()?;
+    assert_eq!(copier.copied(), [0]);
+    Ok(())
+}
+
+#[test]
+fn a_consumer_by_hand_does_not_repeat_what_another_instance_has_committed() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 2)?;
+    let by_hand = || {
+        copier
+            .broker
+            .consumer()
+            .group("g")
+            .assign([("t", 0)])
+            .build()
+    };
+    let (mut old, mut new) = (by_hand()?, by_hand()?);
+    let records = new.poll_now()?;
+    copier.finish(&mut copier.producer()?, &mut old);
+    let refused = copier.copy(&mut copier.producer()?, &new, &records);
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Fenced);
+    assert_eq!(copier.copied(), [0, 1]);
+    Ok(())
+}
+
+#[test]
+fn a_missed_tombstone_does_not_double_results() -> Result<()> {
+    let clock = annals::Clock::manual(Timestamp::from_millis(0));
+    let options = Broker::options().maintenance(Maintenance::Manual);
+    let copier = Copier::new(options.clock(clock.clone()).open_in_memory()?, 1, 0)?;
+    let compact = |it: TopicOptions| it.compaction(annals::Compaction::ByKey(LONG));
+    copier.broker.alter_topic("t", compact)?;
+    let (log, mut producer) = (copier.source.partition(0)?, copier.producer()?);
+    let append = |number| log.append([Record::new(number).key(number)]).wait();
+    append("0")?;
+    append("1")?;
+    copier.finish(&mut producer, &mut copier.member().build()?);
+    log.append([Record::tombstone().key("1")]).wait()?;
+    for number in ["2", "3"] {
+        append(number)?;
+        log.compact()?;
+        clock.advance(2 * LONG);
+        copier.broker.maintain();
+    }
+    log.compact()?;
+
+    let mut consumer = copier.member().transactional(&producer).build()?;
+    assert_eq!(
+        consumer.poll_now().unwrap_err().kind(),
+        ErrorKind::OutOfRange
+    );
+    consumer.seek(("t", 0), 2)?;
+    copier.finish(&mut producer, &mut consumer);
+    assert_eq!(copier.copied(), [0, 1, 2, 3]);
+    Ok(())
+}
+
+#[test]
 fn a_poll_that_fails_within_a_transaction_skips_nothing() -> Result<()> {
     let disk = SimDisk::new(1);
     let copier = reopened(&disk, &annals::Clock::manual(Timestamp::from_millis(0)))?;
