@@ -22,6 +22,8 @@ pub(crate) use dead_letter::dead_letter;
 #[cfg(any(feature = "http", feature = "kafka"))]
 pub(crate) use name::USERS_TOPIC;
 pub(crate) use name::check_name;
+#[cfg(any(feature = "cluster", feature = "kafka"))]
+pub(crate) use name::{ACLS_TOPIC, LOST_ACLS_KEY, is_for_security};
 
 use crate::disk::Directory;
 use crate::error::{Reason, unless};

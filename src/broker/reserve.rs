@@ -49,6 +49,12 @@ impl Reserve {
 }
 
 impl Broker {
+    /// Lets the logs exceed `disk_bytes_max` a little, as long as the result lives.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn overdraw_space(&self) -> impl Sized {
+        self.inner.shared.overdraw_space()
+    }
+
     /// Calls `write` until it has found room, or no more room can be made.
     ///
     /// First the logs may exceed `disk_bytes_max`, then the reserve is given back. At last, the

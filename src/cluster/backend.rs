@@ -17,7 +17,7 @@ use crate::receipt::Receipt;
 use crate::record::{BatchProducer, SealedBatch};
 use crate::replication::{CATALOG, Command, Done, Replication, Waiting};
 use crate::settings::{TopicDefinition, TopicOptions};
-use crate::topic::{PartitionSource, STEP_PARTITIONS, Topic, WeakTopic};
+use crate::topic::{PartitionSource, STEP_PARTITIONS, Topic, WeakTopic, is_for_security};
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 use std::ops::Range;
@@ -188,6 +188,7 @@ impl PartitionSource for Handle {
             topic_id: topic.id(),
             partition,
             shard: topic.shard_of(partition),
+            is_for_security: is_for_security(topic.name()),
         };
         topic.routed_partition(partition, |weak| Arc::new(route(weak)))
     }
@@ -371,6 +372,7 @@ struct ShardRoute {
     topic_id: u128,
     partition: u32,
     shard: u32,
+    is_for_security: bool,
 }
 
 impl ShardRoute {
@@ -406,7 +408,7 @@ impl Route for ShardRoute {
             );
         }
         // A marker is small, and ends a transaction that would keep records from being deleted.
-        if !batch.batch().is_control() {
+        if !batch.batch().is_control() && !self.is_for_security {
             node(&self.node)?.statuses.ensure_room(self.shard)?;
         }
         // Until all brokers know the rule, a partition takes any first sequence, as in Kafka.

@@ -26,11 +26,11 @@ use crate::log::{OffsetQuery, Purges};
 use crate::partition::{Condition, Partition};
 use crate::receipt::Durability;
 use crate::record::{
-    BatchRef, FRAME_LEN, Outcome, Revision, SealedBatch, Timestamp, TopicPartition, place,
+    BatchRef, FRAME_LEN, Outcome, Record, Revision, SealedBatch, Timestamp, TopicPartition, place,
 };
 use crate::replication::{CATALOG, Command};
 use crate::schedule::Maintenance;
-use crate::topic::{Removal, Topic, UNNAMED};
+use crate::topic::{ACLS_TOPIC, LOST_ACLS_KEY, Removal, Topic, UNNAMED};
 use crate::topology::{Checkpoint, process_of_checkpoints};
 use crate::{Error, ErrorKind, Result};
 use std::collections::{BTreeMap, BTreeSet};
@@ -190,6 +190,12 @@ fn recover(
                 partition.delete_here(partition.log_end_offset())?;
             }
             let aborted_count = end_transactions(broker, &partition, &transactions)?;
+            let has_replica = shards.contains(&topic.shard_of(number));
+            if topic.name() == ACLS_TOPIC && !has_replica {
+                // Otherwise a server would start, and allow what the lists have denied.
+                let loss = Record::new("").key(LOST_ACLS_KEY);
+                partition.append([loss]).wait()?;
+            }
             log.sync()?;
             if !readers.is_empty() {
                 // A process may have handled later records. It must notice that they are lost, also
@@ -200,7 +206,7 @@ fn recover(
             let last = unless(ErrorKind::Corrupt, last)?.and_then(|offsets| offsets.found);
             partitions.push(DetachedPartition {
                 partition: log.id.clone(),
-                has_replica: shards.contains(&topic.shard_of(number)),
+                has_replica,
                 log_end_offset: log.bounds.end(),
                 last_timestamp: last.map(|(_, millis)| Timestamp::from_millis(millis)),
                 aborted_count,

@@ -7,8 +7,9 @@ use crate::Result;
 use crate::broker::Broker;
 use crate::kafka::access::{Access, Operation, Resource};
 use crate::kafka::acl::{Entry, Lists, Verdict};
-use crate::kafka::stored::{ACLS_TOPIC, Change, StoredTable, is_server_topic};
+use crate::kafka::stored::{Change, StoredTable, is_server_topic};
 use crate::table::Table;
+use crate::topic::{ACLS_TOPIC, LOST_ACLS_KEY};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -87,6 +88,14 @@ impl Gate {
         self.stored.read_if_changed(|table| {
             let mut lists = Lists::default();
             for (key, _) in table.into_iter().flat_map(<Table>::iter) {
+                if key == LOST_ACLS_KEY {
+                    bail!(
+                        Corrupt,
+                        "this directory was detached from its cluster without them. Restore it \
+                         together with a backup that has the topic {ACLS_TOPIC}, or delete that \
+                         topic and create the lists again before other clients can connect"
+                    );
+                }
                 lists.add(serde_json::from_slice(key).map_err(|error| {
                     error!(Unsupported, "{ACLS_TOPIC} has an unknown entry: {error}")
                 })?);

@@ -7,12 +7,11 @@ use crate::error::unless;
 use crate::record::Record;
 use crate::settings::{Compaction, TopicOptions};
 use crate::table::Table;
-use crate::topic::USERS_TOPIC;
+use crate::topic::{ACLS_TOPIC, USERS_TOPIC, is_for_security};
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 use std::time::Duration;
 
-pub(crate) const ACLS_TOPIC: &str = "__kafka_acls";
 pub(crate) const GROUP_SETTINGS_TOPIC: &str = "__kafka_group_settings";
 pub(crate) const OWNERS_TOPIC: &str = "__kafka_owners";
 
@@ -60,6 +59,7 @@ impl StoredTable {
 
     /// Blocks until the changes are durable.
     pub(crate) fn store(&self, changes: &[Change]) -> Result<()> {
+        let _overdraft = is_for_security(self.name).then(|| self.broker.overdraw_space());
         for batch in changes.chunks(BATCH_CHANGES_MAX) {
             let compaction = Compaction::ByKey(Duration::from_secs(86_400));
             let options = TopicOptions::new().compaction(compaction);

@@ -179,7 +179,9 @@ pub(crate) async fn delete_topics(
 ) -> DeleteTopicsResponse {
     let delete = |(name, topic_id): (Option<StrBytes>, Uuid)| {
         let topic = match &name {
-            Some(name) => call.topic(name, Operation::Delete),
+            Some(name) => {
+                (call.visible_topic(name)).and_then(|_| call.topic(name, Operation::Delete))
+            }
             None => call.topic_by_id(topic_id),
         };
         let deleted = topic.clone().and_then(|topic| {

@@ -12,8 +12,23 @@ use std::sync::{Arc, Weak};
 
 /// The topic in which the Kafka server keeps the keys of its users. No client and no console gets
 /// its records.
-#[cfg(any(feature = "http", feature = "kafka"))]
+#[cfg(any(feature = "cluster", feature = "http", feature = "kafka"))]
 pub(crate) const USERS_TOPIC: &str = "__kafka_users";
+
+/// The topic in which the Kafka server keeps its access control lists.
+#[cfg(any(feature = "cluster", feature = "kafka"))]
+pub(crate) const ACLS_TOPIC: &str = "__kafka_acls";
+
+/// A record with this key says that the topic has lost entries, which may have denied something.
+#[cfg(any(feature = "cluster", feature = "kafka"))]
+pub(crate) const LOST_ACLS_KEY: &[u8] = b"lost";
+
+/// Whether a topic has logins or rights. It takes records also when others fill the disk, so that an
+/// administrator can stop them.
+#[cfg(any(feature = "cluster", feature = "kafka"))]
+pub(crate) fn is_for_security(name: &str) -> bool {
+    [ACLS_TOPIC, USERS_TOPIC].contains(&name)
+}
 
 /// Kafka's rule for the names of topics and groups.
 pub(crate) fn check_name(name: &str) -> Result<()> {

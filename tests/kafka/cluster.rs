@@ -562,6 +562,31 @@ fn a_detached_broker_hides_the_leader_epochs_of_its_cluster() -> Result<()> {
 }
 
 #[test]
+fn no_server_starts_after_detaching_has_lost_the_access_control_lists() -> Result<()> {
+    let (network, disk) = (MemoryNetwork::new(), SimDisk::new(0));
+    let cluster = Cluster::new(1, "one", network.transport("one"));
+    let broker = Broker::options().cluster(cluster).open_in(disk.root())?;
+    let lists = broker.create_topic("__kafka_acls", annals::TopicOptions::new())?;
+    let entry = annals::Record::tombstone().key("entry");
+    lists.partition(0)?.append([entry]).wait()?;
+    broker.close()?;
+    // With more brokers, the shards of the partitions could be elsewhere.
+    let shards = disk.root().open_directory("~cluster")?;
+    for name in shards.names()? {
+        if name.parse::<u32>().is_ok_and(|shard| shard > 0) {
+            shards.remove_directory(&name)?;
+        }
+    }
+    Cluster::detach_in(disk.root(), &[])?;
+
+    let broker = Broker::options().open_in(disk.root())?;
+    let refused = KafkaServer::bind(&broker, "127.0.0.1:0").unwrap_err();
+    assert!(refused.to_string().contains("detached"), "{refused}");
+    broker.delete_topic("__kafka_acls")?;
+    KafkaServer::bind(&broker, "127.0.0.1:0").map(drop)
+}
+
+#[test]
 fn a_removed_broker_serves_no_client() -> Result<()> {
     let network = MemoryNetwork::new();
     let first = Cluster::new(1, "1", network.transport("1"));

@@ -267,3 +267,30 @@ fn a_server_that_cannot_read_its_lists_does_not_start() -> annals::Result<()> {
     );
     Ok(())
 }
+
+#[test]
+fn a_topic_that_a_user_may_not_see_cannot_be_deleted() {
+    const DESCRIBE: i8 = 8;
+    let fixture = Fixture::with(with_function());
+    let [mut alice, mut bob] = ["alice", "bob"].map(|user| logged_in(&fixture, user));
+    add(&mut alice, create((TOPIC, "orders"), "bob", ALLOW, ALL));
+    add(&mut alice, create((TOPIC, "orders"), "bob", DENY, DESCRIBE));
+    let deleted = bob.call(5, admin::delete("orders"));
+    assert_eq!(deleted.responses[0].error_code, 29);
+}
+
+#[test]
+fn a_writer_that_has_filled_the_disk_can_be_stopped() -> annals::Result<()> {
+    let options = annals::Broker::options().disk_bytes_max(4 << 20);
+    let broker = options.open_in_memory()?;
+    let orders = broker.create_topic("orders", annals::TopicOptions::new())?;
+    for len in [100_000, 1000, 10] {
+        let (log, value) = (orders.partition(0)?, vec![0; len]);
+        while log.append([annals::Record::new(&value)]).wait().is_ok() {}
+    }
+    let server = with_function().bind(&broker, "127.0.0.1:0")?;
+    let fixture = Fixture { broker, server };
+    let mut alice = logged_in(&fixture, "alice");
+    add(&mut alice, create((TOPIC, "orders"), "bob", DENY, ALL));
+    Ok(())
+}
