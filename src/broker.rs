@@ -653,6 +653,7 @@ impl Broker {
     /// - `AlreadyExists`: there is a topic of this name.
     /// - `InvalidInput`: the name or an option is invalid.
     /// - `TooLarge`: the broker has too many topics.
+    /// - `NotFound`: another client of a connected broker has deleted the topic at once.
     /// - `ReadOnly`, `Closed`: this handle cannot write.
     /// - `NoSpace`, `Io`: the files cannot be written.
     /// - `Unavailable`, `OutcomeUnknown`: the other brokers of a cluster have not answered in time.
@@ -717,9 +718,10 @@ impl Broker {
     /// Like [`Broker::ensure_topic`], but an existing topic may have any options.
     fn find_or_create_topic(&self, name: &str, options: TopicOptions) -> Result<Topic> {
         loop {
-            if let Some(topic) = unless(ErrorKind::AlreadyExists, self.create_topic(name, options))?
-            {
-                return Ok(topic);
+            match self.create_topic(name, options) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+                Err(error) if error.reason() == Some(Reason::UnknownTopicOrPartition) => {}
+                created => return created,
             }
             // Another thread may have deleted it since.
             if let Some(topic) = unless(ErrorKind::NotFound, self.topic(name))? {

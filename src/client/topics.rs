@@ -438,7 +438,13 @@ impl Topics {
             check_with(created.error_code, &created.error_message)?;
             Ok(from_uuid(created.topic_id))
         })?;
-        let topic = self.wait_for(name, |topic| topic.filter(|it| it.id() == id))?;
+        let started = Instant::now();
+        let shown = self.wait_for(name, |topic| {
+            let created = topic.filter(|it| it.id() == id);
+            (created.is_some() || started.elapsed() > PROPAGATION_TIME).then_some(created)
+        })?;
+        // Another client can delete the topic before this one has seen it.
+        let topic = shown.ok_or_else(|| deleted(name))?;
         // The request has left out the settings that Kafka would refuse, if they have their
         // defaults. But a broker of annals may have other defaults.
         let found = topic.options();

@@ -158,6 +158,8 @@ impl Service {
     pub(crate) fn new(broker: &Broker, mut options: KafkaOptions) -> Result<Arc<Self>> {
         options.check()?;
         broker.check_writable()?;
+        // This refuses a broker that is only connected.
+        broker.leaders()?;
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let decompressed_bytes = processors.min(8) * RECORDS_LEN_MAX;
         Ok(Arc::new(Self {
