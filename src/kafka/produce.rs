@@ -14,7 +14,8 @@ use crate::kafka::wire::describe_producers_response::{
 };
 use crate::kafka::wire::produce_request::PartitionProduceData;
 use crate::kafka::wire::produce_response::{
-    BatchIndexAndErrorMessage, PartitionProduceResponse, TopicProduceResponse,
+    BatchIndexAndErrorMessage, LeaderIdAndEpoch, NodeEndpoint, PartitionProduceResponse,
+    TopicProduceResponse,
 };
 use crate::kafka::wire::{
     DescribeProducersRequest, DescribeProducersResponse, InitProducerIdRequest,
@@ -43,6 +44,9 @@ const ROOM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The most records that one response names as the cause of a refusal.
 const RECORD_ERRORS_MAX: usize = 10_000;
+
+/// From this version on, a refusal can name the leader (KIP-951).
+const LEADER_HINTS_VERSION: i16 = 10;
 
 /// An append that has begun.
 struct Append {
@@ -106,6 +110,9 @@ pub(crate) async fn produce(call: Call, request: ProduceRequest) -> Reply<Produc
             partition_responses
         }));
     }
+    if call.version >= LEADER_HINTS_VERSION {
+        add_leader_hints(&call, &mut response);
+    }
     if request.acks != ACKS_NONE {
         return Reply::Send(response);
     }
@@ -117,6 +124,40 @@ pub(crate) async fn produce(call: Call, request: ProduceRequest) -> Reply<Produc
     match all.find_map(|partition| partition.error_message.as_ref()) {
         Some(message) => Reply::Close(error!(InvalidInput, "records with acks=0: {message}")),
         None => Reply::Nothing,
+    }
+}
+
+/// Names the leaders of the partitions that this broker has refused, which saves the client a request.
+fn add_leader_hints(call: &Call, response: &mut ProduceResponse) {
+    let cluster = call.cluster();
+    for topic in &mut response.responses {
+        let partitions = topic.partition_responses.iter_mut();
+        for partition in partitions.filter(|it| it.error_code == codes::NOT_LEADER_OR_FOLLOWER) {
+            let found = call.topic(&topic.name, Operation::Write);
+            let Ok((_, placement)) = found.and_then(|it| cluster.find(&it, partition.index)) else {
+                continue;
+            };
+            let Some(node_id) = placement.leader.filter(|it| *it != cluster.this_broker) else {
+                continue;
+            };
+            partition.current_leader = message!(LeaderIdAndEpoch {
+                leader_id: node_id,
+                leader_epoch: placement.epoch,
+            });
+            if !response
+                .node_endpoints
+                .iter()
+                .any(|it| it.node_id == node_id)
+            {
+                let endpoint = &cluster.endpoints[&node_id];
+                response.node_endpoints.push(message!(NodeEndpoint {
+                    node_id,
+                    host: endpoint.host.as_str().into(),
+                    port: endpoint.port.into(),
+                    rack: cluster.rack(node_id),
+                }));
+            }
+        }
     }
 }
 

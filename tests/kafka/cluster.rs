@@ -181,6 +181,27 @@ fn any_broker_sends_clients_to_the_leader() {
 }
 
 #[test]
+fn a_refused_batch_learns_where_the_leader_is() {
+    let three = Three::start(3);
+    three.produce(2, &numbered_batch(7, 0, 0));
+    wait_for("a follower to name the leader", || {
+        let partition = three.partition(1)?;
+        let mut follower = three.client(partition.leader_id % 3 + 1);
+        let response = follower.call(11, produce("orders", 0, batch()));
+        let hint = &response.responses[0].partition_responses[0].current_leader;
+        let port = three.servers[partition.leader_id as usize - 1]
+            .address()
+            .port();
+        let found = (
+            hint.leader_id,
+            hint.leader_epoch,
+            response.node_endpoints.first()?.port,
+        );
+        (found == (partition.leader_id, partition.leader_epoch, port.into())).then_some(())
+    });
+}
+
+#[test]
 fn a_broker_that_does_not_respond_is_offline_and_not_in_sync() {
     let three = Three::start(3);
     let wait_for_state = |what, brokers: &[i32], offline: &[i32]| {

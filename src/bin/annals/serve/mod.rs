@@ -31,6 +31,11 @@ const DEFAULT_KAFKA_ADDRESS: &str = "127.0.0.1:9092";
 /// How often a server checks that its broker can go on, and looks for new certificates.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// After its hand-over, a broker tells its clients for this time who leads now. librdkafka can pause
+/// for a second if it hears of the new leader and of the end of the old one at once.
+#[cfg(feature = "cluster")]
+const REDIRECTION_TIME: Duration = Duration::from_millis(250);
+
 /// Renewed certificates that could not be used are read again after this time.
 const RELOAD_RETRY_DELAY: Duration = Duration::from_secs(60);
 
@@ -488,6 +493,13 @@ impl Running {
         #[cfg(feature = "cluster")]
         if let Some(joined) = &self.cluster {
             joined.cluster.hand_over()?;
+            if self
+                .kafka
+                .as_ref()
+                .is_some_and(|it| it.connection_count() > 0)
+            {
+                thread::sleep(REDIRECTION_TIME);
+            }
         }
         drop(self.kafka);
         Ok(self.broker.close()?)
