@@ -12,7 +12,7 @@ use crate::writers::{TRANSACTION_TIMEOUT, any_outcome, call, note_end, tolerate_
 use annals::streams::{OnError, Output, Process};
 use annals::{
     Broker, Consumer, ConsumerOptions, Error, ErrorKind, Isolation, Reader, Record, RecordRef,
-    RecordStream, Reset, Result, Table, Transaction, TransactionalProducer,
+    RecordStream, Reset, Result, StartAt, Table, Transaction, TransactionalProducer,
 };
 use kafka_wire::FetchRequest;
 use kafka_wire::fetch_request::{FetchPartition, FetchTopic};
@@ -668,6 +668,30 @@ impl Input {
         Ok(ids)
     }
 
+    /// Does what the error about missed tombstones says. Returns `false` after any other error.
+    fn start_over(&mut self, world: &mut World, topic: usize, error: &Error) -> bool {
+        let is_named = |place: &Place| {
+            let text = format!(
+                "missed tombstones of {}-{},",
+                TOPICS[topic], place.partition
+            );
+            world.model.logs[place].may_rewind && error.to_string().contains(&text)
+        };
+        let Some(place) = world.model.places(topic).find(is_named) else {
+            return false;
+        };
+        let partition = (TOPICS[topic], place.partition);
+        let sought = match self {
+            Self::Consumer(consumer) => consumer.seek(partition, StartAt::Earliest),
+            Self::Stream(stream) => stream.seek(partition, StartAt::Earliest),
+        };
+        // After a `Conflict`, the next poll goes back to the aborted records first.
+        if let Some(error) = sought.err().filter(|it| it.kind() != ErrorKind::Conflict) {
+            tolerate_in_group(world, Feature::Copier, &error);
+        }
+        true
+    }
+
     fn send_positions(&mut self, transaction: &mut Transaction<'_>) -> Result<()> {
         match self {
             Self::Consumer(consumer) => transaction.send_positions(consumer),
@@ -742,7 +766,8 @@ impl Follower for Copier {
         };
         match result {
             Err(error) if error.kind() != ErrorKind::OutcomeUnknown => {
-                if !(self.has_failed && error.kind() == ErrorKind::Conflict) {
+                let follows_abort = self.has_failed && error.kind() == ErrorKind::Conflict;
+                if !follows_abort && !self.input.start_over(world, self.topic, &error) {
                     tolerate_in_group(world, KIND, &error);
                 }
                 (world.model).decide(number, Status::Aborted, "it has failed");
