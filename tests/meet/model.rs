@@ -391,6 +391,8 @@ impl Model {
     /// Gives one topic the records that it has in the model of a backup.
     pub fn restore_topic(&mut self, topic: usize, backup: &Self) {
         self.clear_topic(topic);
+        // The stream reads the topic again, and rejects those records that the backup really has.
+        (self.rejected).retain(|id| self.entries[*id].place.topic != topic);
         self.settings[topic] = backup.settings[topic];
         // The outcome of a transaction in the backup may differ from that in the other topics.
         let mut copies = BTreeMap::new();
