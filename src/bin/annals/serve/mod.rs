@@ -185,6 +185,7 @@ impl<'a> Server<'a> {
         stderr::start_queue().map_err(lacking)?;
         let signals = Signals::listen().map_err(lacking)?;
         system::raise_open_files_limit();
+        system::limit_retained_memory();
         let mut certificates = Watched::new(self.certificate_paths(&self.file));
         // First, so that a mistake changes nothing.
         let security = self.file.load().map_err(wrong_settings)?;

@@ -120,6 +120,28 @@ pub fn raise_open_files_limit() {
     }
 }
 
+/// Makes the allocator return large buffers to the system when they are freed.
+///
+/// By default, glibc raises these thresholds to the largest buffer that it has seen, and each of its
+/// arenas then keeps twice that much. Clients with large requests could so double the memory of a
+/// server, beyond all its limits. The parameters are those of `mallopt(3)`.
+#[allow(unsafe_code, reason = "this is a call of the C library")]
+pub fn limit_retained_memory() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    {
+        use std::ffi::c_int;
+        const M_TRIM_THRESHOLD: c_int = -1;
+        const M_MMAP_THRESHOLD: c_int = -3;
+        // SAFETY: this is the signature in `malloc.h`. The function checks its arguments.
+        unsafe extern "C" {
+            safe fn mallopt(parameter: c_int, value: c_int) -> c_int;
+        }
+        // The usual batches and fetches have up to 1 MiB, and are still reused.
+        mallopt(M_MMAP_THRESHOLD, 2 << 20);
+        mallopt(M_TRIM_THRESHOLD, 4 << 20);
+    }
+}
+
 /// Handles SIGTERM and SIGINT from now on. The future is ready at the first of them.
 pub fn stop_signal() -> io::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;

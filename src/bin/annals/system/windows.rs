@@ -157,6 +157,9 @@ pub fn copy_owner(_original: &Metadata, _path: &Path) {}
 /// Windows has no limit that a process could raise.
 pub fn raise_open_files_limit() {}
 
+/// Windows returns large buffers to the system by itself.
+pub fn limit_retained_memory() {}
+
 /// Handles Ctrl-C and Ctrl-Break from now on. The future is ready at the first of them.
 pub fn stop_signal() -> io::Result<impl Future<Output = ()>> {
     use std::task::Poll;
