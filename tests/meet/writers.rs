@@ -85,6 +85,7 @@ impl Writers {
         self.replace_kafka_clients(world);
         // The timeouts of a cluster take real time, so the producers start again instead.
         if world.mode == Mode::Cluster {
+            world.eventually(append_where_appends_have_failed);
             let ids = [KAFKA_TRANSACTIONAL_ID, crate::readers::COPIER_ID];
             for id in TRANSACTIONAL_IDS.into_iter().chain(ids) {
                 world.eventually(|world| {
@@ -167,6 +168,24 @@ fn is_too_large(world: &World, id: Id, error: &Error) -> bool {
 /// Appends one batch directly, or sends one record through a producer.
 fn append(world: &mut World) {
     let place = any_place(world);
+    append_at(world, place);
+}
+
+/// `health` reports a producer's failure until an append to that partition has succeeded.
+fn append_where_appends_have_failed(world: &mut World) -> Result<(), String> {
+    let health = world.program.health();
+    let failed = (health.ongoing.iter()).filter(|it| it.activity == annals::Activity::Append);
+    for partition in failed.filter_map(|it| it.partition.as_ref()) {
+        if let Some(topic) = TOPICS.iter().position(|it| **it == *partition.topic) {
+            let partition = partition.partition;
+            append_at(world, Place { topic, partition });
+            return Err(format!("{health:?}"));
+        }
+    }
+    Ok(())
+}
+
+fn append_at(world: &mut World, place: Place) {
     let level = world.choose(&[Durability::Durable, Durability::Written]);
     let (count, codec) = (world.random.u64(1..4), any_codec(world));
     trace!(world, "append with {level:?} and {codec:?}");
