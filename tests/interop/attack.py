@@ -204,7 +204,9 @@ def denied_requests():
     time.sleep(0.1)
 
 
-# The others use up the user's own share of the memory, so these also get some time alone.
+# The others use up the user's own share of the memory, so these go first, until they have met
+# their limits.
+FILLED_LIMITS = {"member_bytes", "offset_bytes"}
 FILLING_ATTACKS = [large_members, large_offsets, many_transactional_ids]
 OTHER_ATTACKS = [
     idle_strangers, strangers_at_the_other_ports, failed_logins, malformed_requests, announced_requests,
@@ -227,11 +229,10 @@ def attack():
     for acts, may_run in [(FILLING_ATTACKS, always), (OTHER_ATTACKS, at_times)]:
         for act in acts:
             threading.Thread(target=repeat, args=[act, may_run]).start()
-    while True:
-        at_times.clear()
-        time.sleep(min(seconds / 3, 20))
-        at_times.set()
-        time.sleep(40)
+    end = time.monotonic() + seconds / 3
+    while time.monotonic() < end and not FILLED_LIMITS <= set(reached_limits()):
+        time.sleep(1)
+    at_times.set()
 
 
 def client(user, **more):
@@ -346,7 +347,7 @@ try:
     assert memory < (MEMORY_MAX if broker_count == 1 else CLUSTER_MEMORY_MAX), f"a broker has taken {memory} MiB"
     limits = reached_limits()
     # A slow machine may not get that far in a short run.
-    assert seconds < 60 * broker_count or {"member_bytes", "offset_bytes"} <= set(limits), limits
+    assert seconds < 60 * broker_count or FILLED_LIMITS <= set(limits), limits
     print(
         f"no error in {seconds} s and {len(newcomers)} starts of new clients. Memory: {memory} MiB. "
         f"p99: {calm:.1f} ms before, {attacked:.1f} ms during the attack. Limits met: {', '.join(limits)}"
