@@ -63,6 +63,8 @@ struct Marks {
     in_doubt: Option<u64>,
     /// A seek has gone here after the position was sent. It stands if the transaction is committed.
     skipped_to: Option<u64>,
+    /// A transaction has committed a position, so the group knows of all earlier seeks.
+    has_commit: bool,
 }
 
 impl Progress {
@@ -309,7 +311,9 @@ impl Consumer {
     /// fenced by their group, and each new producer may follow another instance of the program.
     fn ensure_not_overtaken(&self) -> Result<()> {
         let group = self.group()?;
-        let is_at_risk = |it: &&Assigned| it.owner.is_none() && !it.must_commit;
+        // After a seek back, the offset of the group is ahead on purpose.
+        let is_sought = |it: &Assigned| it.must_commit && !it.progress.marks.lock().has_commit;
+        let is_at_risk = |it: &&Assigned| it.owner.is_none() && !is_sought(it);
         for assigned in self.committable().filter(is_at_risk) {
             let (partition, settled) = (&assigned.partition, assigned.progress.settled());
             let committed = group.fetch_committed(partition, assigned.topic_id)?;
@@ -765,7 +769,10 @@ impl Input {
             match ending {
                 Ending::Aborted => {}
                 Ending::Unknown => marks.in_doubt = Some(*offset),
-                Ending::Committed => marks.settled = marks.settled.max(end),
+                Ending::Committed => {
+                    marks.settled = marks.settled.max(end);
+                    marks.has_commit = true;
+                }
             }
         }
         // The consumer must not see the marks of a failed transaction without its abort.

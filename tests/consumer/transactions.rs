@@ -272,6 +272,23 @@ fn a_consumer_by_hand_does_not_repeat_what_another_instance_has_committed() -> R
 }
 
 #[test]
+fn an_old_seek_does_not_hide_what_another_instance_has_committed() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 4)?;
+    let by_hand = || copier.broker.consumer().group("g").assign([("t", 0)]);
+    let mut old = by_hand().poll_records_max(2).build()?;
+    old.poll_now()?;
+    old.seek(("t", 0), 0)?;
+    let records = old.poll_now()?;
+    copier.copy(&mut copier.producer()?, &old, &records)?;
+    copier.finish(&mut copier.producer()?, &mut by_hand().build()?);
+    let records = old.poll_now()?;
+    let refused = copier.copy(&mut copier.producer()?, &old, &records);
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Fenced);
+    assert_eq!(copier.copied(), [0, 1, 2, 3]);
+    Ok(())
+}
+
+#[test]
 fn a_missed_tombstone_does_not_double_results() -> Result<()> {
     let clock = annals::Clock::manual(Timestamp::from_millis(0));
     let options = Broker::options().maintenance(Maintenance::Manual);
