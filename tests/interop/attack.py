@@ -217,22 +217,22 @@ OTHER_ATTACKS = [
 def attack():
     """The work of a process of its own, so that it does not slow the interpreter of the victim."""
 
-    def repeat(act, may_run):
-        while may_run.wait():
+    def repeat(act):
+        while True:
             # The server may close the connection at any time.
             with contextlib.suppress(OSError, struct.error):
                 act()
             time.sleep(0.01)
 
-    always, at_times = threading.Event(), threading.Event()
-    always.set()
-    for acts, may_run in [(FILLING_ATTACKS, always), (OTHER_ATTACKS, at_times)]:
+    def start(acts):
         for act in acts:
-            threading.Thread(target=repeat, args=[act, may_run]).start()
+            threading.Thread(target=repeat, args=[act]).start()
+
+    start(FILLING_ATTACKS)
     end = time.monotonic() + seconds / 3
     while time.monotonic() < end and not FILLED_LIMITS <= set(reached_limits()):
         time.sleep(1)
-    at_times.set()
+    start(OTHER_ATTACKS)
 
 
 def client(user, **more):
