@@ -1,7 +1,7 @@
 //! Turns the directory of a broker of a cluster, or a backup of one, into that of a lone broker.
 //!
 //! 1. The journals are replayed into the topics and partitions.
-//! 2. Shards that the directory lacks are copied from other directories, if there are any.
+//! 2. Records that the directory lacks are copied from other directories, if there are any.
 //! 3. The transactions that are open in a partition get their markers.
 //! 4. The committed offsets move from the catalog to their topic.
 //! 5. The directory `~cluster` is removed, by a rename.
@@ -26,11 +26,11 @@ use crate::log::{OffsetQuery, Purges};
 use crate::partition::{Condition, Partition};
 use crate::receipt::Durability;
 use crate::record::{
-    BatchRef, FRAME_LEN, Outcome, Record, Revision, SealedBatch, Timestamp, TopicPartition, place,
+    FRAME_LEN, Outcome, Record, Revision, SealedBatch, Timestamp, TopicPartition, place,
 };
 use crate::replication::{CATALOG, Command};
 use crate::schedule::Maintenance;
-use crate::topic::{ACLS_TOPIC, LOST_ACLS_KEY, Removal, Topic, UNNAMED};
+use crate::topic::{ACLS_TOPIC, LOST_ACLS_KEY, Removal, Topic, UNNAMED, USERS_TOPIC};
 use crate::topology::{Checkpoint, process_of_checkpoints};
 use crate::{Error, ErrorKind, Result};
 use std::collections::{BTreeMap, BTreeSet};
@@ -119,7 +119,7 @@ impl Peers for Offline {
     }
 }
 
-/// Detaches `directory`, and takes the shards that it lacks from `others`.
+/// Detaches `directory`, and takes the records that it lacks from `others`.
 pub(super) fn detach(
     directory: Arc<dyn Directory>,
     others: &[Arc<dyn Directory>],
@@ -165,12 +165,11 @@ fn recover(
     let catalog = replay_catalog(broker, &own).map_err(|error| with_advice(error, &*own))?;
     let mut logs = Logs::open(broker, &catalog)?;
     for shard in &catalog.shards {
-        let replayed = logs.replay(&*own, *shard);
+        let replayed = logs.replay(&*own, *shard, Origin::Own);
         replayed.map_err(|error| with_advice(error, &*own))?;
     }
-    let mut shards = catalog.shards.clone();
     for other in others {
-        logs.take_missing_shards(other, &catalog, &mut shards)?;
+        logs.take_missing_records(other, &catalog)?;
     }
 
     let transactions = catalog.transactions();
@@ -190,7 +189,11 @@ fn recover(
                 partition.delete_here(partition.log_end_offset())?;
             }
             let aborted_count = end_transactions(broker, &partition, &transactions)?;
-            let has_replica = shards.contains(&topic.shard_of(number));
+            let has_replica = logs.has_replica(topic, number);
+            if topic.name() == USERS_TOPIC && !has_replica {
+                // What is left here may be the password of a user who was deleted since.
+                partition.delete_here(partition.log_end_offset())?;
+            }
             if topic.name() == ACLS_TOPIC && !has_replica {
                 // Otherwise a server would start, and allow what the lists have denied.
                 let loss = Record::new("").key(LOST_ACLS_KEY);
@@ -229,7 +232,7 @@ fn recover(
         group_count: catalog.state.is_some().then_some(offsets.groups.len()),
         rewound_offsets,
         lacks_topics: logs.lacks_topics,
-        is_consistent: catalog.is_consistent,
+        is_consistent: catalog.is_consistent && others.is_empty(),
     })
 }
 
@@ -284,11 +287,24 @@ fn replay_catalog(broker: &Broker, cluster: &Arc<dyn Directory>) -> Result<Catal
     })
 }
 
+/// Whose journal is replayed.
+#[derive(Clone, Copy, PartialEq)]
+enum Origin {
+    /// That of the directory that is being detached.
+    Own,
+    /// That of another broker, whose last entries may have been replaced by a later leader.
+    Other,
+}
+
 /// The partitions of the directory that is being detached.
 struct Logs<'a> {
     broker: &'a Broker,
     /// By id.
     topics: BTreeMap<u128, Topic>,
+    /// The data shards of which the directory has replicas.
+    own_shards: BTreeSet<u32>,
+    /// The partitions of other shards that were copied from another directory.
+    copied: BTreeSet<PartitionKey>,
     /// The count of entries of the catalog that the directory has.
     catalog_len: u64,
     /// See [`DetachReport::lacks_topics`].
@@ -307,7 +323,9 @@ impl<'a> Logs<'a> {
         Ok(Self {
             broker,
             topics,
-            catalog_len: catalog.state.as_ref().map_or(0, |it| it.digest().count),
+            own_shards: catalog.shards.clone(),
+            copied: BTreeSet::new(),
+            catalog_len: catalog.entry_count(),
             lacks_topics: false,
             purges: catalog.purges.clone(),
         })
@@ -328,8 +346,23 @@ impl<'a> Logs<'a> {
         topic.log(partition).map(|log| Some(ReplicaLog(log)))
     }
 
+    fn has_replica(&self, topic: &Topic, number: u32) -> bool {
+        self.own_shards.contains(&topic.shard_of(number))
+            || self.copied.contains(&(topic.id(), number))
+    }
+
+    /// Keeps the later of each two counts of purges.
+    fn merge_purges(&mut self, purges: impl IntoIterator<Item = (PartitionKey, Purges)>) {
+        for (key, purges) in purges {
+            let known = self.purges.entry(key).or_insert(purges);
+            if purges.count >= known.count {
+                *known = purges;
+            }
+        }
+    }
+
     /// Stores the records that the journal of a shard has. A backup has no journals.
-    fn replay(&mut self, cluster: &dyn Directory, shard: u32) -> Result<()> {
+    fn replay(&mut self, cluster: &dyn Directory, shard: u32, origin: Origin) -> Result<()> {
         let mut has_skipped = false;
         let mut effect = |command: &Command, offset, epoch| match command {
             Command::Append {
@@ -342,6 +375,9 @@ impl<'a> Logs<'a> {
                     has_skipped = true;
                     return Ok(());
                 };
+                if origin == Origin::Other && offset < log.log_end_offset() {
+                    return Ok(());
+                }
                 let mut framed = [&[0; FRAME_LEN], &batch[..]].concat();
                 place(&mut framed, offset, epoch);
                 log.append(&mut framed, None)
@@ -362,49 +398,64 @@ impl<'a> Logs<'a> {
             .and_then(|replica| replica.map(|it| it.replay(&mut effect)).transpose());
         if let Some(state) = replayed.map_err(|error| error.attach(InShard(shard)))? {
             self.lacks_topics |= has_skipped && state.shard.catalog_len > self.catalog_len;
-            self.purges.extend(state.shard.purges());
+            self.merge_purges(state.shard.purges());
         }
         Ok(())
     }
 
-    /// Copies the shards that `other` has and `shards` lacks, and adds them to `shards`.
-    fn take_missing_shards(
+    /// Copies the records that `other` has and this directory lacks. So each partition ends where
+    /// its longest replica ends, in whatever order the directories are named.
+    fn take_missing_records(
         &mut self,
         other: &Arc<dyn Directory>,
         own: &CatalogCopy,
-        shards: &mut BTreeSet<u32>,
     ) -> Result<()> {
         let cluster = cluster_directory(&**other)?;
         // Its broker must not run.
         let _lock = other.lock()?;
         let catalog = CatalogCopy::read(&cluster).map_err(|it| with_advice(it, &*cluster))?;
+        let path = other.path().display();
         if catalog.cluster != own.cluster {
-            let path = other.path().display();
             bail!(Conflict, "{path} belongs to another cluster");
         }
-        for (key, purges) in &catalog.purges {
-            self.purges.entry(*key).or_insert(*purges);
+        if catalog.entry_count() > self.catalog_len {
+            let mut topics = catalog.state.iter().flat_map(|it| &it.catalog.topics);
+            if let Some((_, topic)) = topics.find(|(id, _)| !self.topics.contains_key(id)) {
+                bail!(
+                    Conflict,
+                    "{path} is newer, and has the topic {}, which would be lost: detach that \
+                     directory, and name this one among the others",
+                    topic.name
+                );
+            }
         }
+        self.merge_purges(catalog.purges.clone());
         let options = BrokerOptions::new().maintenance(Maintenance::Manual);
         let source = options.open_read_only_in(other.clone())?;
-        for shard in &catalog.shards - shards {
-            for topic in self.topics.values() {
-                let found = unless(ErrorKind::NotFound, source.topic(topic.name()))?;
-                let Some(found) = found.filter(|found| found.id() == topic.id()) else {
+        for topic in self.topics.values() {
+            let found = unless(ErrorKind::NotFound, source.topic(topic.name()))?;
+            let Some(found) = found.filter(|found| found.id() == topic.id()) else {
+                continue;
+            };
+            // It may have later partitions there, which are spread over more shards.
+            topic.extend_shards(&found.definition().shards);
+            for number in 0..found.partition_count() {
+                if !catalog.shards.contains(&found.shard_of(number)) {
                     continue;
-                };
-                // It may have later partitions there, which are spread over more shards.
-                topic.extend_shards(&found.definition().shards);
-                for number in 0..found.partition_count() {
-                    if found.shard_of(number) == shard {
-                        self.find(topic.id(), number)?;
-                        copy_log(&ReplicaLog(found.log(number)?), topic, number)?;
-                    }
                 }
+                let from = ReplicaLog(found.log(number)?);
+                match self.find(topic.id(), number)? {
+                    Some(log) if self.has_replica(topic, number) => {
+                        extend_log(&from, &log, topic, number)?;
+                    }
+                    _ => replace_log(&from, topic, number)?,
+                }
+                self.copied.insert((topic.id(), number));
             }
-            let replayed = self.replay(&*cluster, shard);
+        }
+        for shard in &catalog.shards {
+            let replayed = self.replay(&*cluster, *shard, Origin::Other);
             replayed.map_err(|error| with_advice(error, &*cluster))?;
-            shards.insert(shard);
         }
         Ok(())
     }
@@ -510,24 +561,49 @@ impl<'a> Logs<'a> {
     }
 }
 
+/// Appends the records that `source` has after the end of `log`, which is a partition of `topic`.
+fn extend_log(source: &ReplicaLog, log: &ReplicaLog, topic: &Topic, number: u32) -> Result<()> {
+    let end = log.log_end_offset();
+    if source.log_end_offset() <= end {
+        return Ok(());
+    }
+    // The last records here may be from a journal, and a later leader may have replaced them.
+    let last = |log: &ReplicaLog| {
+        end.checked_sub(1)
+            .map_or(Ok(None), |it| log.batch_summary(it))
+    };
+    let has_diverged = last(source)?.zip(last(log)?).is_some_and(|(theirs, ours)| {
+        !theirs.matches(&ours) || theirs.count > 0 && theirs.offsets.end > end
+    });
+    if has_diverged || source.log_start_offset() > end {
+        return replace_log(source, topic, number);
+    }
+    copy_records(source, log)
+}
+
 /// Replaces a partition of `topic` by a copy of `source`.
-fn copy_log(source: &ReplicaLog, topic: &Topic, number: u32) -> Result<()> {
+fn replace_log(source: &ReplicaLog, topic: &Topic, number: u32) -> Result<()> {
     let start = source.log_start_offset();
-    let mut copied = read_records(source, start)?;
     // The log may start within its first batch.
-    let first = copied.batches.first();
-    let first = first.and_then(|(_, batch)| BatchRef::verify(batch));
-    topic.renew_log(number, first.map_or(start, |batch| batch.base_offset()))?;
-    let log = ReplicaLog(topic.log(number)?);
-    log.0.advance_time(copied.time);
-    while !copied.batches.is_empty() {
+    let first = source.batch_summary(start)?;
+    topic.renew_log(number, first.map_or(start, |batch| batch.offsets.start))?;
+    copy_records(source, &ReplicaLog(topic.log(number)?))
+}
+
+/// Copies the records of `source` from the end of `log` on, and deletes what `source` has deleted.
+fn copy_records(source: &ReplicaLog, log: &ReplicaLog) -> Result<()> {
+    loop {
+        let copied = read_records(source, log.log_end_offset())?;
+        log.0.advance_time(copied.time);
+        if copied.batches.is_empty() {
+            break;
+        }
         for (time, batch) in &copied.batches {
             log.append(&mut [&[0; FRAME_LEN], &batch[..]].concat(), Some(*time))?;
         }
-        copied = read_records(source, log.log_end_offset())?;
     }
-    if log.log_start_offset() < start {
-        log.delete_records(start)?;
+    if log.log_start_offset() < source.log_start_offset() {
+        log.delete_records(source.log_start_offset())?;
     }
     Ok(())
 }

@@ -550,13 +550,15 @@ impl Cluster {
         Self::detach_with(path, std::iter::empty::<&Path>())
     }
 
-    /// Like [`detach`](Self::detach), and copies the shards that the directory lacks from `others`.
+    /// Like [`detach`](Self::detach), and copies the records that it lacks from `others`.
     ///
     /// With more than three brokers, no single one has all records. The others are directories or
-    /// backups of stopped brokers of the same cluster. They are only read.
+    /// backups of stopped brokers of the same cluster. They are only read, and their order does not
+    /// matter. The topics and the offsets of the groups are those of `path`.
     ///
     /// # Errors
-    /// As for [`detach`](Self::detach). `Conflict` if one of the others is from another cluster.
+    /// As for [`detach`](Self::detach). `Conflict` if one of the others is from another cluster,
+    /// or has topics that were created later: detach the newest directory.
     pub fn detach_with(
         path: impl AsRef<Path>,
         others: impl IntoIterator<Item: AsRef<Path>>,

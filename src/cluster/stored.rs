@@ -174,6 +174,11 @@ impl CatalogCopy {
         Ok(copy)
     }
 
+    /// How many entries of the catalog's journal this has seen.
+    pub(super) fn entry_count(&self) -> u64 {
+        self.state.as_ref().map_or(0, |state| state.digest().count)
+    }
+
     pub(crate) fn transactions(&self) -> Transactions {
         self.state
             .as_ref()

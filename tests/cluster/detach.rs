@@ -333,6 +333,44 @@ fn shards_that_a_directory_lacks_are_reported_or_taken_from_another_one() -> Res
     assert_filled(&Broker::options().open_in(disk.root())?)
 }
 
+/// Three backups of one broker: before there is a topic, with `orders`, and with three more records.
+fn backups_of_three_ages() -> Result<[SimDisk; 3]> {
+    let (_network, servers) = three();
+    let broker = &servers[0].broker;
+    let backups = [7, 8, 9].map(SimDisk::new);
+    broker.backup_in(backups[0].root())?;
+    fill(broker)?;
+    broker.backup_in(backups[1].root())?;
+    for number in 0..3 {
+        let log = broker.topic("orders")?.partition(number)?;
+        log.append([Record::new("later")]).wait()?;
+    }
+    broker.backup_in(backups[2].root())?;
+    Ok(backups)
+}
+
+#[test]
+fn each_partition_is_taken_from_the_directory_that_has_most_of_it() -> Result<()> {
+    let [empty, old, new] = backups_of_three_ages()?;
+    for others in [[&empty, &old, &new], [&new, &old, &empty]] {
+        let disk = old.after_power_cut();
+        let report = Cluster::detach_in(disk.root(), &others.map(SimDisk::root))?;
+        let ends = report.partitions.iter().map(|it| it.log_end_offset);
+        assert_eq!(Vec::from_iter(ends), [11, 11, 11]);
+        let broker = Broker::options().open_in(disk.root())?;
+        assert_eq!(values(&broker, "orders").len(), 33);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_directory_that_lacks_a_topic_of_a_newer_one_is_not_detached() -> Result<()> {
+    let [empty, _, new] = backups_of_three_ages()?;
+    let refused = Cluster::detach_in(empty.root(), &[new.root()]).unwrap_err();
+    assert!(refused.to_string().contains("topic orders"), "{refused}");
+    Cluster::detach_in(new.root(), &[empty.root()]).map(drop)
+}
+
 #[test]
 fn a_broker_whose_replica_has_stopped_makes_no_backup() -> Result<()> {
     let (_network, servers) = three();
