@@ -638,6 +638,17 @@ fn numbers_that_are_too_large_are_refused() {
 
 /// The offsets of the good records stay, and the group goes on where it has stopped.
 #[test]
+fn logins_and_rights_are_not_repaired() {
+    for topic in ["__kafka_acls", "__kafka_users"] {
+        let (dir, data) = with_topic(topic);
+        let copy = dir.join("copy");
+        let refused = run(&data, &format!("repair {topic} --to {}", copy.display()));
+        assert_eq!(refused.code, Some(1));
+        assert!(!copy.exists());
+    }
+}
+
+#[test]
 fn a_damaged_topic_is_repaired() {
     let (dir, data) = with_topic("orders --partitions 2");
     let produce = |data: &Path, numbers: std::ops::Range<u32>| {

@@ -225,6 +225,11 @@ pub const DAMAGE_FOUND: Advice = Advice(
     3,
     "restore from a copy, or save the good records with `annals repair TOPIC --to DIR`",
 );
+pub const NO_REPAIR: Advice = Advice(
+    1,
+    "restore the topic from a backup, or delete it and create its users or access control lists \
+     again before other clients can connect",
+);
 /// The reader of standard output has closed the pipe. This is not an error.
 pub const CLOSED_PIPE: Advice = Advice(0, "");
 

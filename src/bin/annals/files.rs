@@ -3,7 +3,7 @@
 use super::DataDirectory;
 use super::consume::same_topic;
 use super::failure::{
-    Advice, BAD_PLACE, DAMAGE, DAMAGE_FOUND, Failure, Failures, NO_FILE, NO_PARTITION,
+    Advice, BAD_PLACE, DAMAGE, DAMAGE_FOUND, Failure, Failures, NO_FILE, NO_PARTITION, NO_REPAIR,
     NOT_OUR_FILE, OF_CLUSTER, Outcome, READ_ONLY, TOPIC_GONE, missing, warn,
 };
 use super::output::{Listing, Output, count_bar};
@@ -22,6 +22,9 @@ use std::path::{Path, PathBuf};
 
 /// The topic with the committed offsets of groups. Users do not see it as a topic.
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
+
+/// The topics with the server's access control lists and users.
+const SECURITY_TOPICS: [&str; 2] = ["__kafka_acls", "__kafka_users"];
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
@@ -395,6 +398,19 @@ impl fmt::Display for Repaired {
 }
 
 pub fn repair(options: &RepairOptions, data: &DataDirectory, out: &mut Output) -> Outcome {
+    let name = &options.topic;
+    if SECURITY_TOPICS
+        .iter()
+        .any(|it| it.eq_ignore_ascii_case(name))
+    {
+        return Err(Failure::new(
+            NO_REPAIR,
+            format_args!(
+                "{name} cannot be repaired, because a lost record may have denied access or deleted \
+                 a user"
+            ),
+        ));
+    }
     let mut repaired = Repaired::default();
     let copied = copy(options, data, &mut repaired);
     if repaired.0.is_empty() {
