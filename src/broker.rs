@@ -26,7 +26,7 @@ mod safeguards;
 mod transaction_log;
 mod transactions;
 
-pub(crate) use aborts::{AbortCounts, Aborts, AbortsById, Report, Stage};
+pub(crate) use aborts::{AbortCounts, Aborts, AbortsById, Report, Stage, Watcher};
 #[cfg(any(feature = "cluster", feature = "client"))]
 pub(crate) use backend::Alteration;
 #[cfg(feature = "cluster")]

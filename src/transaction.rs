@@ -488,7 +488,7 @@ impl<'a> Transaction<'a> {
     /// - `Conflict`: the [timeout](TransactionOptions::timeout) is over, `disk_bytes_max` has
     ///   deleted some of the records, or the consumer is no member and its group has members.
     ///   Also if the consumer has returned or put back records after the transaction got its
-    ///   positions, or if a [truncation](Partition::truncate) has removed records of the producer.
+    ///   positions, if it has returned records and the transaction lacks its positions, or if a [truncation](Partition::truncate) has removed records of the producer.
     /// - `NotFound`: a topic was deleted.
     /// - `TooLarge`: the transaction has too many partitions or offsets.
     /// - `NoSpace`, `Poisoned`, `Io`, `Closed`: as for [`Partition::append`].

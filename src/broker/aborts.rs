@@ -42,11 +42,18 @@ pub(crate) struct AbortCounts {
     pub(crate) last_at: Option<Instant>,
 }
 
+/// A consumer whose results a producer stores.
+pub(crate) trait Watcher: Send + Sync {
+    /// Whether the program may have records of the consumer whose positions no transaction has got.
+    fn has_records_without_positions(&self) -> bool;
+}
+
 /// The aborts of one producer and of its successors.
 pub(crate) struct Aborts {
     pub(crate) id: Arc<str>,
     stage: Mutex<Stage>,
     counts: Mutex<AbortCounts>,
+    watchers: Mutex<Vec<Weak<dyn Watcher>>>,
     /// The lock comes before those of all producers.
     lineage: Arc<Mutex<Lineage>>,
 }
@@ -73,6 +80,22 @@ impl Aborts {
     /// poll, of a receipt, or of a new producer. It concerns all producers of the id.
     pub(crate) fn note_error(&self) {
         self.note_up_to(None, Report::Later);
+    }
+
+    pub(crate) fn add_watcher(&self, watcher: &Arc<impl Watcher + 'static>) {
+        let watcher = Arc::downgrade(watcher);
+        let mut watchers = self.watchers.lock();
+        watchers.retain(|it| it.strong_count() > 0);
+        watchers.push(watcher);
+    }
+
+    /// Whether the open transaction has results, and lacks the positions of a consumer.
+    pub(crate) fn lacks_positions(&self) -> bool {
+        // The lock of a watcher comes first.
+        let watchers = self.watchers.lock().clone();
+        let mut watchers = watchers.iter().filter_map(Weak::upgrade);
+        let has_results = *self.stage.lock() == Stage::HasResults;
+        has_results && watchers.any(|it| it.has_records_without_positions())
     }
 
     pub(crate) fn set_stage(&self, stage: Stage) {
@@ -129,6 +152,7 @@ impl AbortsById {
                 last_at: lineage.last_abort_at,
                 ..AbortCounts::default()
             }),
+            watchers: Mutex::default(),
             lineage: shared.clone(),
         });
         lineage.producers.retain(|it| it.strong_count() > 0);

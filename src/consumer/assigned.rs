@@ -396,8 +396,9 @@ impl Assigned {
                         Reset::Error => return Err(error.at(&self.partition)),
                     };
                     let from_offset = self.position;
-                    if is_below_start && reset == Reset::Earliest && options.is_transactional() {
-                        self.ensure_start_is_ahead()?;
+                    let has_results = options.is_transactional() || self.progress.has_commit();
+                    if reset == Reset::Earliest && has_results {
+                        self.ensure_start_is_ahead(&error)?;
                     }
                     let earlier = self.progress.clone();
                     self.seek(start)?;
@@ -427,16 +428,17 @@ impl Assigned {
         Ok(false)
     }
 
-    /// After a missed tombstone, the start of the log lies before records that have results already.
+    /// After a missed tombstone or a truncation, the start of the log lies before records that have
+    /// results already.
     #[cold]
-    fn ensure_start_is_ahead(&self) -> Result<()> {
+    fn ensure_start_is_ahead(&self, cause: &Error) -> Result<()> {
         let (partition, position) = (&self.partition, self.position);
         if (self.log.as_ref()).is_some_and(|log| log.known_offsets().start < position) {
             bail!(
                 OutOfRange,
-                "the consumer has missed tombstones of {partition}, and to read it all again would \
-                 double the results of earlier transactions: seek to offset {position} to go on, or \
-                 to the start"
+                "the consumer cannot go on at offset {position} of {partition}, and to read it all \
+                 again would double the results of earlier transactions: seek to where it should \
+                 go on. The cause: {cause}"
             );
         }
         Ok(())

@@ -638,11 +638,16 @@ impl Consumer {
         if !matches!(start, StartAt::Offset(_)) {
             Partition::ask_leaders(&assigned.log)?;
         }
+        let settled = assigned.progress.settled();
         if !self.seek_within_transactions(index, start)? {
             return Ok(());
         }
         let assigned = &mut self.partitions[index];
-        assigned.unfinished = Default::default();
+        if self.options.is_transactional() && settled <= assigned.position {
+            assigned.unfinished.seek_ahead_of(settled);
+        } else {
+            assigned.unfinished = Default::default();
+        }
         assigned.must_commit = true;
         self.commits.forget_partial(&assigned.partition);
         Ok(())

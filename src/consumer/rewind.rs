@@ -17,7 +17,7 @@
 
 use super::assigned::{Assigned, Sleeper};
 use super::{Consumer, StartAt};
-use crate::broker::{AbortCounts, Aborts, Report, Stage};
+use crate::broker::{AbortCounts, Aborts, Report, Stage, Watcher};
 use crate::coordinator::{Commit, CommitKind, CommittedOffset};
 use crate::group::LogRecords;
 use crate::record::{Chunk, Records, TopicPartition};
@@ -81,6 +81,10 @@ impl Progress {
     pub(super) fn settle(&self, offset: u64) {
         let mut marks = self.marks.lock();
         marks.settled = marks.settled.max(offset);
+    }
+
+    pub(super) fn has_commit(&self) -> bool {
+        self.marks.lock().has_commit
     }
 
     /// Whether the partition waits for the outcome of a transaction.
@@ -181,10 +185,14 @@ struct LinkState {
 
 impl Link {
     pub(super) fn to(aborts: Option<&Arc<Aborts>>) -> Arc<Self> {
-        Arc::new(Self(Mutex::new(LinkState {
+        let link = Arc::new(Self(Mutex::new(LinkState {
             producer: aborts.map(|it| (it.clone(), it.counts())),
             ..LinkState::default()
-        })))
+        })));
+        if let Some(aborts) = aborts {
+            aborts.add_watcher(&link);
+        }
+        link
     }
 
     /// Returns the state, with all aborts of the producer noted.
@@ -227,6 +235,13 @@ impl Link {
         state.may_hold_records = true;
         state.first_poll_at.get_or_insert_with(Instant::now);
         state.poll_count
+    }
+}
+
+impl Watcher for Link {
+    fn has_records_without_positions(&self) -> bool {
+        let state = self.lock();
+        state.may_hold_records && !state.is_in_transaction
     }
 }
 
@@ -312,7 +327,7 @@ impl Consumer {
     fn ensure_not_overtaken(&self) -> Result<()> {
         let group = self.group()?;
         // After a seek back, the offset of the group is ahead on purpose.
-        let is_sought = |it: &Assigned| it.must_commit && !it.progress.marks.lock().has_commit;
+        let is_sought = |it: &Assigned| it.must_commit && !it.progress.has_commit();
         let is_at_risk = |it: &&Assigned| it.owner.is_none() && !is_sought(it);
         for assigned in self.committable().filter(is_at_risk) {
             let (partition, settled) = (&assigned.partition, assigned.progress.settled());
@@ -634,7 +649,7 @@ impl Inputs {
     }
 
     /// Fails if a consumer has returned or put back records since the transaction last got its
-    /// positions.
+    /// positions, or if the transaction has results and has never got them.
     pub(crate) fn ensure_complete(&self) -> Result<()> {
         let has_moved = |input: &Input| {
             let mut offsets = input.offsets.values();
@@ -642,7 +657,18 @@ impl Inputs {
                 || offsets.any(|(offset, marks)| marks.lock().sent != Some(*offset))
         };
         // The inputs of a commit that runs beside further polls were checked before it began.
-        if self.report == Report::AtOnce && self.consumers.iter().any(has_moved) {
+        if self.report == Report::Later {
+            return Ok(());
+        }
+        if self.aborts.as_ref().is_some_and(|it| it.lacks_positions()) {
+            bail!(
+                Conflict,
+                "the transaction is aborted, because a consumer of its producer has returned \
+                 records, and would return them again after a restart: send the positions of that \
+                 consumer, or use another producer for records that are not its results"
+            );
+        }
+        if self.consumers.iter().any(has_moved) {
             bail!(
                 Conflict,
                 "the transaction is aborted, because its consumer has moved since it got the \
@@ -690,6 +716,7 @@ impl LinkState {
         }
         let counts = aborts.counts();
         self.producer = Some((aborts.clone(), counts));
+        aborts.add_watcher(&consumer.link);
         self.has_checked_offsets = false;
         // A consumer that is going to go back has missed nothing.
         let has_missed_abort = !self.is_aborted

@@ -210,6 +210,20 @@ impl Unfinished {
         *self = rewound;
     }
 
+    /// Follows a seek that goes back to no record before `settled`. A record that has a dead letter
+    /// must not get a result in a later transaction too.
+    pub(super) fn seek_ahead_of(&mut self, settled: u64) {
+        self.settle(settled);
+        let mut next = Self::default();
+        next.earlier = std::mem::take(&mut self.earlier);
+        next.dead_letters = std::mem::take(&mut self.dead_letters);
+        for (failed, _) in &next.dead_letters {
+            next.earlier
+                .insert(failed.record.offset(), Earlier::SetAside);
+        }
+        *self = next;
+    }
+
     /// The offset of a delivery from before the last abort that was acknowledged after it. Its record
     /// comes again, so it could get two results.
     pub(super) fn find_late_ack(&mut self) -> Option<u64> {

@@ -1246,3 +1246,62 @@ also_connected! {
     a_transaction_cannot_commit_a_poll_after_its_positions,
     a_transaction_cannot_commit_results_of_a_revoked_partition,
 }
+
+#[test]
+fn results_are_not_committed_without_any_positions() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 2)?;
+    let mut producer = copier.producer()?;
+    let mut consumer = copier.member().transactional(&producer).build()?;
+    let refused = copier.begin(&mut producer, &consumer.poll_now()?)?.commit();
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
+    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+    assert_eq!(copier.copied(), [0, 1]);
+    Ok(())
+}
+
+#[test]
+fn no_reset_goes_back_to_records_that_have_results() -> Result<()> {
+    let broker = Broker::options().open_in_memory()?;
+    let copier = Copier::new(broker, 1, 2)?;
+    append(&copier.source, 0, [2]);
+    let mut producer = copier.producer()?;
+    let mut consumer = copier.member().reset_beyond_end(Reset::Earliest).build()?;
+    assert_eq!(copier.finish(&mut producer, &mut consumer), []);
+
+    copier.source.partition(0)?.truncate(2)?;
+    let refused = consumer.poll_now().unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::OutOfRange);
+    consumer.seek(("t", 0), 2)?;
+    append(&copier.source, 0, [3]);
+    copier.finish(&mut producer, &mut consumer);
+    assert_eq!(copier.copied(), [0, 1, 2, 3]);
+    Ok(())
+}
+
+#[test]
+fn a_record_with_a_dead_letter_does_not_come_again_after_a_seek() -> Result<()> {
+    let copier = Copier::new(with_threads(), 1, 3)?;
+    let failed = copier.broker.create_topic("failed", TopicOptions::new())?;
+    let mut producer = copier.producer()?;
+    let options = copier.broker.consumer().group("g").until_end();
+    let stream = options.transactional(&producer);
+    let mut stream = stream
+        .events(&copier.source.typed::<u64>())?
+        .dead_letters(&failed);
+    {
+        let mut transaction = producer.begin()?;
+        for delivery in stream.iter().take(3) {
+            match delivery? {
+                delivery if *delivery == 1 => delivery.reject("bad"),
+                delivery => delivery.ack(),
+            }
+        }
+        transaction.send_acks(&mut stream)?;
+    }
+
+    let first = stream.iter().next().unwrap()?;
+    stream.seek(("t", 0), first.offset())?;
+    let deliveries = stream.iter().take(2).collect::<Result<Vec<_>>>()?;
+    assert_eq!([*deliveries[0], *deliveries[1]], [0, 2]);
+    Ok(())
+}

@@ -668,11 +668,11 @@ impl Input {
         Ok(ids)
     }
 
-    /// Does what the error about missed tombstones says. Returns `false` after any other error.
+    /// Seeks, as the error after a missed tombstone or a truncation says. Returns `false` after any other error.
     fn start_over(&mut self, world: &mut World, topic: usize, error: &Error) -> bool {
         let is_named = |place: &Place| {
             let text = format!(
-                "missed tombstones of {}-{},",
+                "of {}-{}, and to read it all again",
                 TOPICS[topic], place.partition
             );
             world.model.logs[place].may_rewind && error.to_string().contains(&text)
