@@ -105,32 +105,7 @@
 //!
 //! # How it is built
 //!
-//! A module uses only what is below it.
-//!
-//! ```text
-//!     http                    the web console, and metrics for Prometheus
-//!     kafka  client           Kafka's protocol, as a server and as a client
-//!     cluster                 several brokers that share partitions and their replicas
-//!     backup                  a consistent copy of a running broker
-//!     streams                 functions that are called for each record, with their states
-//!     transaction             records and offsets that are stored together, or not at all
-//!     producer  consumer      the handles that users hold
-//!     table                   the last value of each key, in memory
-//!     broker                  a directory of topics, the groups, the background threads
-//!     topology                the processes of a broker, and their checkpoints
-//!     group                   members in this process, assignors, stored offsets
-//!     typed                   a topic with the type and the format of its events
-//!     topic                   name, settings, partitions
-//!     partition               the log: append, sync, read, recover, retain, truncate
-//!     segment                 one file of batches, with its index
-//!     settings                the settings of a topic, their limits and their stored form
-//!     replication             what several brokers decide together
-//!     coordinator             the rules of groups: members, owners, commits
-//!     receipt  schedule       results of pending writes, and background work
-//!     health                  background failures, and the latency of syncs
-//!     record  disk            Kafka's record batch, files and directories
-//!     clock  wait  error
-//! ```
+//! `docs/design.md` in the repository has the modules, and the way of a record through them.
 
 // On docs.rs, each item says which feature it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -149,83 +124,64 @@ mod macros;
 #[macro_use]
 mod error;
 
-// Before the modules that use its macros.
-#[cfg(any(feature = "kafka", feature = "client"))]
-#[macro_use]
-mod protocol;
-
 mod backup;
 mod broker;
-#[cfg(any(feature = "cluster", feature = "kafka"))]
-mod certificate;
 #[cfg(feature = "client")]
 pub mod client;
-mod clock;
 // Its own tests need a simulated runtime.
 #[cfg(feature = "cluster")]
 #[cfg_attr(test, cfg(feature = "cluster-simulation"))]
 pub mod cluster;
 mod consumer;
 mod coordinator;
-pub mod disk;
-#[cfg(feature = "cli")]
-pub mod dump;
-mod group;
-mod health;
 #[cfg(feature = "http")]
 pub mod http;
 #[cfg(feature = "kafka")]
 pub mod kafka;
-#[cfg_attr(
-    not(feature = "cluster"),
-    allow(dead_code, reason = "only replicas and servers pass whole batches on")
-)]
-mod log;
-mod partition;
+// Only the server is public there.
+#[cfg(all(feature = "client", not(feature = "kafka")))]
+mod kafka;
 mod producer;
-mod receipt;
 mod record;
-mod replication;
-mod schedule;
-mod segment;
-mod settings;
+mod storage;
 pub mod streams;
 #[cfg(test)]
 #[path = "../tests/support/mod.rs"]
 mod support;
-mod table;
-#[cfg(all(test, feature = "sim"))]
-mod tests;
-mod topic;
-mod topology;
+mod sys;
+mod topic_partition;
 mod transaction;
-mod typed;
-mod wait;
+
+#[cfg(feature = "cli")]
+pub use storage::dump;
+pub use sys::disk;
 
 pub use backup::BackupReport;
+pub use broker::group::{
+    Assignor, GroupDescription, GroupPartition, GroupState, MemberDescription,
+};
+pub use broker::partition::Reader;
+pub use broker::partition::{Partition, PartitionOptions, PartitionStats, Segment};
+pub use broker::topic::Topic;
+pub use broker::typed::{Format, Json, TypedTopic};
 pub use broker::{Broker, BrokerOptions, OpenTransaction};
-pub use clock::Clock;
+pub use consumer::table::Table;
 pub use consumer::{Consumer, ConsumerOptions, Delivery, Rebalance, RecordStream, Reset, StartAt};
 pub use coordinator::CommittedOffset;
 pub use error::{Cause, Error, ErrorKind, Result};
-pub use group::{Assignor, GroupDescription, GroupPartition, GroupState, MemberDescription};
-pub use health::{Activity, Failure, Health, SyncTimes};
-pub use log::RecoveryReport;
-pub use partition::Reader;
-pub use partition::{Partition, PartitionOptions, PartitionStats, Segment};
 pub use producer::{Partitioner, Producer, ProducerOptions};
-pub use receipt::{Durability, Receipt, Stored};
 pub use record::{
     AsRecord, Batch, Compression, Header, Isolation, OwnedRecord, OwnedRecordIter, Record,
     RecordBuf, RecordIter, RecordRef, Records, Timestamp, TimestampSource, TopicPartition,
 };
-pub use schedule::Maintenance;
-pub use segment::Damage;
-pub use settings::{Compaction, FlatOptions, Retention, TopicOptions};
-pub use table::Table;
-pub use topic::Topic;
+pub use storage::log::RecoveryReport;
+pub use storage::segment::Damage;
+pub use storage::settings::{Compaction, FlatOptions, Retention, TopicOptions};
+pub use sys::clock::Clock;
+pub use sys::health::{Activity, Failure, Health, SyncTimes};
+pub use sys::receipt::{Durability, Receipt, Stored};
+pub use sys::schedule::Maintenance;
 pub use transaction::{Transaction, TransactionOptions, TransactionalProducer};
-pub use typed::{Format, Json, TypedTopic};
 
 /// The file formats of annals.
 ///

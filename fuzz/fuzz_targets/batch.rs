@@ -31,9 +31,15 @@ mod error;
 #[allow(dead_code, unreachable_pub, unused_imports)]
 mod record;
 
-/// What that module uses.
-mod clock {
-    pub use annals::Timestamp;
+// What that module uses.
+mod sys {
+    pub mod clock {
+        pub use annals::Timestamp;
+    }
+}
+
+mod topic_partition {
+    pub use annals::TopicPartition;
 }
 
 fn decode(framed: Vec<u8>) -> Result<Records> {

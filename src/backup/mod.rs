@@ -22,18 +22,18 @@ mod snapshot;
 mod target;
 mod transactions;
 
+use crate::broker::group::OFFSETS_TOPIC;
 use crate::broker::{Broker, CLUSTER_DIRECTORY, TRANSACTIONS_TOPIC, UNFINISHED_BACKUP};
-use crate::disk::{Directory, RealDirectory};
 use crate::error::unless;
-use crate::group::OFFSETS_TOPIC;
-use crate::log::journal::{self, FileName, PartitionKey};
-use crate::log::state::StateFile;
 use crate::record::TopicPartition;
+use crate::storage::log::journal::{self, FileName, PartitionKey};
+use crate::storage::log::state::StateFile;
+use crate::sys::disk::{Directory, RealDirectory};
 
-use crate::schedule::{self, Maintenance};
-use crate::settings::{TopicDefinition, TopicOptions};
-use crate::topic::{self, UNNAMED, check_name};
-use crate::topology::{DEFINITIONS_TOPIC, Definition, checkpoints_topic};
+use crate::broker::topic::{self, UNNAMED, check_name};
+use crate::broker::topology::{DEFINITIONS_TOPIC, Definition, checkpoints_topic};
+use crate::storage::settings::{TopicDefinition, TopicOptions};
+use crate::sys::schedule::{self, Maintenance};
 use crate::{Error, ErrorKind, Result};
 use replicas::Replicas;
 use snapshot::{Part, Snapshot};

@@ -10,7 +10,7 @@ use crate::broker::{Broker, CATALOG_COPY, CLUSTER_DIRECTORY};
 #[cfg(all(feature = "cluster", any(not(test), feature = "cluster-simulation")))]
 use crate::cluster::CatalogCopy;
 use crate::coordinator::Transactions;
-use crate::disk::Directory;
+use crate::sys::disk::Directory;
 use std::sync::Arc;
 
 /// The replicas of the broker that is being backed up.

@@ -5,11 +5,11 @@
 
 use super::{ATTEMPTS_MAX, changed};
 use crate::Result;
-use crate::disk::{Directory, File};
-use crate::log::Plan;
-use crate::log::state::{State, StateFile, Synced};
 use crate::record::{BatchRef, RecordRef, TopicPartition};
-use crate::segment::{Frames, HEADER_LEN, Name, Segment};
+use crate::storage::log::Plan;
+use crate::storage::log::state::{State, StateFile, Synced};
+use crate::storage::segment::{Frames, HEADER_LEN, Name, Segment};
+use crate::sys::disk::{Directory, File};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;

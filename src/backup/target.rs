@@ -4,10 +4,10 @@
 //! usable. *Installing* them needs nothing from the source any more.
 
 use super::snapshot::{Header, OpenSegment, Part, Snapshot};
-use crate::disk::{Directory, File};
 use crate::error::unless;
-use crate::log::state::{self, State, StateFile, Synced};
-use crate::segment::{Frames, HEADER_LEN, Mark, Name, Segment};
+use crate::storage::log::state::{self, State, StateFile, Synced};
+use crate::storage::segment::{Frames, HEADER_LEN, Mark, Name, Segment};
+use crate::sys::disk::{Directory, File};
 use crate::{ErrorKind, Result};
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;

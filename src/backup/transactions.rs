@@ -9,11 +9,11 @@ use super::changed;
 use super::replicas::Replicas;
 use super::snapshot::{Header, Snapshot};
 use crate::Result;
+use crate::broker::group::OFFSETS_TOPIC;
 use crate::broker::{TRANSACTIONS_TOPIC, decode_transaction};
 use crate::coordinator::{Status, TransactionState, Transactions};
-use crate::disk::Directory;
-use crate::group::OFFSETS_TOPIC;
 use crate::record::{Outcome, TopicPartition};
+use crate::sys::disk::Directory;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -232,10 +232,10 @@ mod tests {
     use super::*;
     use crate::ErrorKind;
     use crate::broker::Broker;
-    use crate::disk::SimDisk;
     use crate::record::Record;
-    use crate::schedule::Maintenance;
-    use crate::settings::{Compaction, TopicOptions};
+    use crate::storage::settings::{Compaction, TopicOptions};
+    use crate::sys::disk::SimDisk;
+    use crate::sys::schedule::Maintenance;
     use std::time::Duration;
 
     #[test]

@@ -5,11 +5,11 @@ use super::Broker;
 use super::groups::{GroupBackend, OwnGroup};
 use super::transactions::{OwnTransactions, TransactionBackend};
 use crate::Result;
-use crate::group::GroupDescription;
-use crate::partition::Partition;
+use crate::broker::group::GroupDescription;
+use crate::broker::partition::Partition;
 
-use crate::settings::TopicOptions;
-use crate::topic::{PartitionSource, Topic};
+use crate::broker::topic::{PartitionSource, Topic};
+use crate::storage::settings::TopicOptions;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -129,7 +129,7 @@ pub(crate) struct Leaders {
     /// The numbers of all brokers, in sorted order.
     pub(crate) brokers: Vec<u32>,
     /// By number: the addresses of each broker that serves Kafka's clients, in the form of
-    /// `kafka/listener.rs`. Empty if the broker works alone.
+    /// `kafka/server/listener.rs`. Empty if the broker works alone.
     pub(crate) client_addresses: BTreeMap<u32, String>,
     /// By number: the rack of each broker that has one.
     pub(crate) racks: BTreeMap<u32, String>,

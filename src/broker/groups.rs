@@ -4,12 +4,12 @@
 
 use super::Broker;
 use crate::Result;
+use crate::broker::group::{Accepted, Assignment, Group, LogRecords, Member, MemberOptions};
 use crate::coordinator::{
     Commit, Committed, CommittedOffset, MemberId, Ownership, Subscription, Transactions,
 };
-use crate::group::{Accepted, Assignment, Group, LogRecords, Member, MemberOptions};
 use crate::record::TopicPartition;
-use crate::wait::sleep_until;
+use crate::sys::wait::sleep_until;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Waker;

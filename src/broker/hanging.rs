@@ -9,14 +9,14 @@
 
 use super::Broker;
 use super::transaction_log::{TRANSACTIONS_TOPIC, read_transactions};
+use crate::broker::partition::{Condition, Partition};
 use crate::coordinator::{Status, Transactions};
 use crate::error::unless;
-use crate::health::{Activity, Failure, queue_event};
-use crate::log::ProducerDescription;
-use crate::partition::{Condition, Partition};
-use crate::receipt::Durability;
 use crate::record::{Outcome, SealedBatch, Timestamp, TopicPartition};
-use crate::wait::block_on;
+use crate::storage::log::ProducerDescription;
+use crate::sys::health::{Activity, Failure, queue_event};
+use crate::sys::receipt::Durability;
+use crate::sys::wait::block_on;
 use crate::{ErrorKind, Result};
 use std::time::Duration;
 

@@ -1,11 +1,11 @@
 //! The broker's part in the journal: it knows which topics exist, and where their directories are.
 
 use super::Broker;
-use crate::disk::Directory;
+use crate::broker::topic::{self, check_name, deletion};
 use crate::error::unless;
-use crate::health::Activity;
-use crate::log::journal::{Journal, JournalView, PartitionKey, Store};
-use crate::topic::{self, check_name, deletion};
+use crate::storage::log::journal::{Journal, JournalView, PartitionKey, Store};
+use crate::sys::disk::Directory;
+use crate::sys::health::Activity;
 use crate::{ErrorKind, Result};
 use std::collections::BTreeMap;
 use std::sync::Arc;

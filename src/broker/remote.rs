@@ -1,10 +1,10 @@
 //! A broker without a directory, whose backend has the topics of other processes.
 
 use super::{Backend, Broker, BrokerOptions, Inner};
-use crate::disk::{Directory, File, Lock};
-use crate::log::Shared;
-use crate::settings::TopicOptions;
-use crate::topic::Topic;
+use crate::broker::topic::Topic;
+use crate::storage::log::Shared;
+use crate::storage::settings::TopicOptions;
+use crate::sys::disk::{Directory, File, Lock};
 use crate::{Error, Result};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -2,12 +2,12 @@
 
 use super::*;
 #[cfg(feature = "cluster")]
-use crate::log::{Log, shared::SpaceAdvice};
+use crate::storage::log::{Log, shared::SpaceAdvice};
 
 #[cfg(feature = "cluster")]
-use crate::replication::{Replication, diverged};
+use crate::broker::replication::{Replication, diverged};
 #[cfg(feature = "cluster")]
-use crate::topic::{STEP_PARTITIONS, unnamed};
+use crate::broker::topic::{STEP_PARTITIONS, unnamed};
 use std::fmt;
 #[cfg(feature = "cluster")]
 use std::ops::Range;

@@ -5,8 +5,8 @@
 //! file of zeros. A cluster needs none of this: it refuses records before its disks are full.
 
 use super::Broker;
-use crate::disk::Directory;
 use crate::error::unless;
+use crate::sys::disk::Directory;
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 

@@ -3,9 +3,9 @@
 
 use super::{Broker, Inner};
 use crate::error::unless;
-use crate::health::Activity;
 use crate::record::TopicPartition;
-use crate::schedule::{Schedule, Work};
+use crate::sys::health::Activity;
+use crate::sys::schedule::{Schedule, Work};
 
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;

@@ -1,9 +1,9 @@
 //! Changes that would silently break a stream process or a compacted topic, and how to insist.
 
 use super::*;
-use crate::log::is_internal_name;
-use crate::settings::Retention;
-use crate::topology::{self, DEFINITIONS_TOPIC, checkpoints_topic, no_process};
+use crate::broker::topology::{self, DEFINITIONS_TOPIC, checkpoints_topic, no_process};
+use crate::storage::log::is_internal_name;
+use crate::storage::settings::Retention;
 
 /// Whether a change is checked for what it would break.
 #[derive(Clone, Copy, PartialEq)]
@@ -246,7 +246,7 @@ fn list_processes(names: &[String]) -> String {
 /// Fails unless a user's topic can have this name.
 pub(super) fn refuse_internal(name: &str) -> Result<()> {
     if is_internal_name(name) {
-        return Err(crate::log::belongs_to_annals(name));
+        return Err(crate::storage::log::belongs_to_annals(name));
     }
     refuse_own(name)
 }

@@ -3,13 +3,13 @@
 //! Each change of a transactional id appends its whole state. The coordinator applies a change
 //! before it is stored, so whoever acts on a state first waits for [`TransactionLog::store`].
 
+use crate::broker::group::Groups;
+use crate::broker::partition::{KeyedChecksum, Partition};
 use crate::coordinator::{TransactionState, Transactions};
-use crate::group::Groups;
-use crate::health::{Activity, Monitor};
-use crate::partition::{KeyedChecksum, Partition};
-use crate::receipt::{Appended, Durability, Receipt};
 use crate::record::RecordRef;
-use crate::settings::{Compaction, TopicOptions};
+use crate::storage::settings::{Compaction, TopicOptions};
+use crate::sys::health::{Activity, Monitor};
+use crate::sys::receipt::{Appended, Durability, Receipt};
 use crate::{Error, ErrorKind, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

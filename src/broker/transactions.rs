@@ -21,19 +21,19 @@
 use super::reserve::Reserve;
 use super::transaction_log::{TRANSACTIONS_TOPIC, TransactionLog};
 use super::{Broker, Inner, OpenTransaction};
+use crate::broker::partition::{Condition, Partition, with_repair_advice};
+use crate::broker::topology::Topics;
 use crate::coordinator::{
     Command, Commit, Init, Origin, ProducerEpoch, Status, TransactionAction, TransactionCommand,
     TransactionKey, TransactionState, TransactionTimers, Transactions, replaced_producer,
 };
 use crate::error::{Reason, unless};
-use crate::health::Activity;
-use crate::log::OffsetQuery;
-use crate::partition::{Condition, Partition, with_repair_advice};
-use crate::receipt::{Durability, Receipt};
 use crate::record::{Marker, Outcome, SealedBatch, TopicPartition};
-use crate::schedule::Work;
-use crate::topology::Topics;
-use crate::wait::block_on;
+use crate::storage::log::OffsetQuery;
+use crate::sys::health::Activity;
+use crate::sys::receipt::{Durability, Receipt};
+use crate::sys::schedule::Work;
+use crate::sys::wait::block_on;
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

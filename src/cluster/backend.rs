@@ -1,6 +1,9 @@
 //! The cluster as a broker sees it: the [`Backend`] of its topics, and the [`Route`] of each
 //! partition.
 
+use crate::broker::partition::{AtEnd, Condition, Partition, Route};
+use crate::broker::replication::{CATALOG, Command, Done, Replication, Waiting};
+use crate::broker::topic::{PartitionSource, STEP_PARTITIONS, Topic, WeakTopic, is_for_security};
 use crate::broker::{Alteration, Backend, Broker, Leaders};
 use crate::cluster::message::{Query, ReadRequest, ReadResponse};
 use crate::cluster::node::Node;
@@ -11,13 +14,10 @@ use crate::cluster::types::{
     ensure_reached,
 };
 use crate::coordinator;
-use crate::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets};
-use crate::partition::{AtEnd, Condition, Partition, Route};
-use crate::receipt::Receipt;
 use crate::record::{BatchProducer, SealedBatch};
-use crate::replication::{CATALOG, Command, Done, Replication, Waiting};
-use crate::settings::{TopicDefinition, TopicOptions};
-use crate::topic::{PartitionSource, STEP_PARTITIONS, Topic, WeakTopic, is_for_security};
+use crate::storage::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets};
+use crate::storage::settings::{TopicDefinition, TopicOptions};
+use crate::sys::receipt::Receipt;
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 use std::ops::Range;

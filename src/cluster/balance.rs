@@ -2,7 +2,7 @@
 //!
 //! These are pure functions of the catalog, so all brokers come to the same result.
 
-use crate::replication::{INITIAL_SHARD_COUNT, SHARD_COUNT_MAX};
+use crate::storage::shard_map::{INITIAL_SHARD_COUNT, SHARD_COUNT_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of brokers that have a replica of each data shard.

@@ -1,6 +1,7 @@
 //! Founds or joins a cluster, and checks at each start that the directory belongs to it.
 
 use crate::broker::Broker;
+use crate::broker::replication::CATALOG;
 use crate::cluster::balance::REPLICATION_FACTOR;
 use crate::cluster::codec::Wire;
 use crate::cluster::context::Context;
@@ -13,9 +14,8 @@ use crate::cluster::shards::Shards;
 use crate::cluster::status::Statuses;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{ClusterId, Types, ensure_level};
-use crate::disk::Directory;
 use crate::error::unless;
-use crate::replication::CATALOG;
+use crate::sys::disk::Directory;
 use crate::{Error, ErrorKind, Result};
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;

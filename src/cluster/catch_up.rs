@@ -3,6 +3,7 @@
 //! A snapshot lists only where each partition starts and ends. So the replica first copies the
 //! records from the leader's partitions, and installs the snapshot when it has them all.
 
+use crate::broker::replication::diverged;
 use crate::cluster::context::Context;
 use crate::cluster::message::{CopiedRecords, Request};
 use crate::cluster::raft::state_machine::StateMachine;
@@ -12,7 +13,6 @@ use crate::cluster::state::shard::PartitionState;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::on_disk;
 use crate::record::{BatchRef, FRAME_LEN};
-use crate::replication::diverged;
 use crate::{ErrorKind, Result};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};

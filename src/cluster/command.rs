@@ -4,8 +4,8 @@ use crate::cluster::codec::{Mirror, Wire, decode, encode};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
+use crate::broker::replication::Command;
 use crate::error::Reason;
-use crate::replication::Command;
 use crate::{Error, ErrorKind, Result};
 use std::fmt;
 use std::ops::Range;

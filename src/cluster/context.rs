@@ -2,6 +2,7 @@
 //! whose disk is replaced keeps its number, but is a new node.
 
 use crate::Result;
+use crate::broker::replication::{CATALOG, Command, Waiting};
 use crate::broker::{Broker, WeakBroker};
 use crate::cluster::addresses::AddressBook;
 use crate::cluster::damage::DamageList;
@@ -14,9 +15,9 @@ use crate::cluster::timing::Timing;
 use crate::cluster::transport::Transport;
 use crate::cluster::transport::tls::Tls;
 use crate::cluster::types::{BrokerInfo, Types};
-use crate::disk::Directory;
-use crate::receipt::Receipt;
-use crate::replication::{CATALOG, Command, SHARD_COUNT_MAX, Waiting};
+use crate::storage::shard_map::SHARD_COUNT_MAX;
+use crate::sys::disk::Directory;
+use crate::sys::receipt::Receipt;
 use openraft::alias::{InstantOf, WatchSenderOf};
 use openraft::async_runtime::watch::{WatchReceiver, WatchSender};
 use openraft::type_config::TypeConfigExt;

@@ -1,6 +1,7 @@
 //! Administration and periodic work: adding and removing brokers, placing replicas, expiring group
 //! members and offsets, and enforcing retention. The leader of each shard makes these decisions.
 
+use crate::broker::replication::{CATALOG, Command, Detached};
 use crate::cluster::balance::{Balancer, REPLICATION_FACTOR, compare_sharing, shard_count_for};
 use crate::cluster::codec::Mirrored;
 use crate::cluster::context::{Context, MAINTENANCE_INTERVAL};
@@ -21,7 +22,7 @@ use crate::cluster::transport::Lane;
 use crate::cluster::types::{BrokerInfo, GROWTH_LEVEL, Types, on_disk};
 use crate::coordinator::{self, SessionTimers, TransactionTimers};
 use crate::error::unless;
-use crate::replication::{CATALOG, Command, Detached, SHARD_COUNT_MAX};
+use crate::storage::shard_map::SHARD_COUNT_MAX;
 use crate::{Error, ErrorKind, Result};
 use openraft::alias::InstantOf;
 use openraft::type_config::TypeConfigExt;

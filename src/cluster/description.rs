@@ -1,6 +1,6 @@
 //! The public description of a cluster.
 
-use crate::replication::CATALOG;
+use crate::broker::replication::CATALOG;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;

@@ -9,6 +9,11 @@
 //! Steps 1 to 4 can be repeated, and the directory cannot be opened alone before step 5. So after a
 //! crash, the user only has to detach it again.
 
+use crate::broker::group::replace_stored_offsets;
+use crate::broker::partition::{Condition, Partition};
+use crate::broker::replication::{CATALOG, Command};
+use crate::broker::topic::{ACLS_TOPIC, LOST_ACLS_KEY, Removal, Topic, UNNAMED, USERS_TOPIC};
+use crate::broker::topology::{Checkpoint, process_of_checkpoints};
 use crate::broker::{Broker, BrokerOptions, CLUSTER_DIRECTORY, Peers, TRANSACTIONS_TOPIC};
 use crate::cluster::catch_up::read_records;
 use crate::cluster::metadata::Metadata;
@@ -19,19 +24,14 @@ use crate::cluster::stored::{CatalogCopy, InShard, StoredReplica};
 use crate::coordinator::{
     Committed, CommittedOffset, Offsets, Status, TransactionState, Transactions,
 };
-use crate::disk::Directory;
 use crate::error::unless;
-use crate::group::replace_stored_offsets;
-use crate::log::{OffsetQuery, Purges};
-use crate::partition::{Condition, Partition};
-use crate::receipt::Durability;
 use crate::record::{
     FRAME_LEN, Outcome, Record, Revision, SealedBatch, Timestamp, TopicPartition, place,
 };
-use crate::replication::{CATALOG, Command};
-use crate::schedule::Maintenance;
-use crate::topic::{ACLS_TOPIC, LOST_ACLS_KEY, Removal, Topic, UNNAMED, USERS_TOPIC};
-use crate::topology::{Checkpoint, process_of_checkpoints};
+use crate::storage::log::{OffsetQuery, Purges};
+use crate::sys::disk::Directory;
+use crate::sys::receipt::Durability;
+use crate::sys::schedule::Maintenance;
 use crate::{Error, ErrorKind, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

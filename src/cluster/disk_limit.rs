@@ -6,13 +6,13 @@
 //! none at the limit, the broker tells all others that it is full, as it does for a full disk.
 
 use crate::Result;
+use crate::broker::replication::{CATALOG, Command, Waiting};
 use crate::cluster::context::Context;
 use crate::cluster::shards::Shards;
 use crate::cluster::status::Statuses;
 use crate::cluster::types::on_disk;
-use crate::log::{Log, shared::SpaceAdvice};
-use crate::receipt::Receipt;
-use crate::replication::{CATALOG, Command, Waiting};
+use crate::storage::log::{Log, shared::SpaceAdvice};
+use crate::sys::receipt::Receipt;
 use std::sync::Arc;
 
 /// Runs until the node stops.

@@ -3,15 +3,15 @@
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-use crate::certificate::Validity;
 use crate::cluster::codec::mirror;
 use crate::cluster::command::Proposal;
+use crate::sys::certificate::Validity;
 
+use crate::broker::partition::AtEnd;
 use crate::cluster::replica_log::BatchSummary;
 use crate::cluster::types::{BrokerInfo, ClusterId, LogId, Types, Vote};
-use crate::log::{FetchLimits, Fetched, OffsetQuery, Offsets};
-use crate::partition::AtEnd;
 use crate::record::AbortedTransaction;
+use crate::storage::log::{FetchLimits, Fetched, OffsetQuery, Offsets};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

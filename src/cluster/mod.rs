@@ -106,7 +106,7 @@ use crate::cluster::timing::{DEFAULT_ROUND_TRIP, Timing};
 use crate::cluster::transport::guest::Guest;
 use crate::cluster::transport::tcp::Tcp;
 use crate::cluster::types::{BrokerInfo, GROWTH_LEVEL, LEVEL, ensure_reached};
-use crate::disk::{Directory, RealDirectory};
+use crate::sys::disk::{Directory, RealDirectory};
 use crate::{Error, Result};
 use std::collections::BTreeSet;
 use std::net::{TcpListener, TcpStream};

@@ -1,5 +1,6 @@
 //! Starts and stops the cluster part of a broker, and dispatches the requests of other brokers.
 
+use crate::broker::replication::CATALOG;
 use crate::broker::{Broker, CATALOG_COPY, CLUSTER_DIRECTORY};
 use crate::cluster::bootstrap::{Bootstrap, stored_catalog};
 use crate::cluster::catch_up::read_records;
@@ -22,7 +23,7 @@ use crate::cluster::tombstones::compacted_offsets;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{GROWTH_LEVEL, Types, on_disk};
 use crate::coordinator::{Command, Host};
-use crate::replication::{CATALOG, SHARD_COUNT_MAX};
+use crate::storage::shard_map::SHARD_COUNT_MAX;
 use crate::{Error, ErrorKind, Result};
 use openraft::type_config::TypeConfigExt;
 use std::sync::Arc;
@@ -182,7 +183,7 @@ impl Node {
             node: self.context.id,
             session: self.context.session - 1,
         });
-        let withdraw = crate::replication::Command::Advertise {
+        let withdraw = crate::broker::replication::Command::Advertise {
             broker: self.context.options.member.number,
             address: None,
         };
@@ -267,7 +268,7 @@ impl Node {
             && self.shards.ensure_recoverable().is_ok()
         {
             let rack = rack.clone();
-            let command = crate::replication::Command::SetRack { broker, rack };
+            let command = crate::broker::replication::Command::SetRack { broker, rack };
             if self.context.submit(command).await.is_err() {
                 self.context.pause_before_retry().await;
             }

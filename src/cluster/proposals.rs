@@ -5,14 +5,14 @@
 //! one was applied. So commands keep their order, and proposals grow with the load. A proposal is
 //! sent again until it is applied. The state machine recognizes duplicates by their sequence.
 
+use crate::broker::replication::{Command, Done};
 use crate::cluster::codec::Wire;
 use crate::cluster::command::{Proposal, Sender};
 use crate::cluster::metadata::Metadata;
 use crate::cluster::state::Session;
 use crate::cluster::types::{Types, ensure_reached, level_of};
 use crate::coordinator;
-use crate::replication::{Command, Done};
-use crate::wait::{Watermark, sleep_until};
+use crate::sys::wait::{Watermark, sleep_until};
 use crate::{Error, ErrorKind, Result};
 use openraft::alias::InstantOf;
 use openraft::type_config::TypeConfigExt;

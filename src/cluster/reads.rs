@@ -4,6 +4,7 @@
 //! may not have applied all entries yet, and an old one may not know that it was deposed. So before
 //! it says where a log ends, the leader passes Raft's read barrier.
 
+use crate::broker::partition::{AtEnd, REPLICA_LEVEL};
 use crate::cluster::codec::Mirrored;
 use crate::cluster::context::Context;
 use crate::cluster::message::{Query, ReadRequest, ReadResponse, Request};
@@ -16,11 +17,10 @@ use crate::cluster::state::State;
 use crate::cluster::status::Statuses;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{Types, on_disk};
-use crate::log::{FetchLimits, Log, LogReader, OffsetQuery, Offsets};
-use crate::partition::{AtEnd, REPLICA_LEVEL};
-use crate::receipt::{Pending, Receipt};
+use crate::storage::log::{FetchLimits, Log, LogReader, OffsetQuery, Offsets};
+use crate::sys::receipt::{Pending, Receipt};
 
-use crate::wait::Watermark;
+use crate::sys::wait::Watermark;
 use crate::{Error, ErrorKind, Result};
 use openraft::async_runtime::Select2;
 use openraft::type_config::TypeConfigExt;

@@ -5,6 +5,8 @@
 //! log replaces the old one, as a whole or not at all. So a repair gives up no good batch, and
 //! replicas that are damaged at different offsets repair each other.
 
+use crate::broker::replication::CATALOG;
+use crate::broker::topic::{Replacement, Topic};
 use crate::cluster::catch_up::{COPY_BYTES, read_records};
 use crate::cluster::context::{Context, MAINTENANCE_INTERVAL};
 use crate::cluster::message::{CopiedRecords, Request};
@@ -16,10 +18,8 @@ use crate::cluster::status::Statuses;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{Types, on_disk};
 use crate::error::unless;
-use crate::log::Purges;
 use crate::record::{BatchRef, FRAME_LEN};
-use crate::replication::CATALOG;
-use crate::topic::{Replacement, Topic};
+use crate::storage::log::Purges;
 use crate::{ErrorKind, Result};
 use openraft::type_config::TypeConfigExt;
 use std::collections::BTreeMap;

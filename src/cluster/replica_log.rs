@@ -3,12 +3,12 @@
 //! It stores only what the shard has committed. That is on the disks of a majority, so it counts
 //! as durable as soon as it is here.
 
+use crate::broker::partition::REPLICA_LEVEL;
+use crate::broker::replication::diverged;
 use crate::error::unless;
-use crate::log::{FetchLimits, Log, retention};
-use crate::partition::REPLICA_LEVEL;
 use crate::record::{BatchRef, FRAME_LEN, TopicPartition};
-use crate::replication::diverged;
-use crate::settings::Retention;
+use crate::storage::log::{FetchLimits, Log, retention};
+use crate::storage::settings::Retention;
 use crate::{Activity, Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;

@@ -3,6 +3,7 @@
 //! is full or its files are damaged, the broker recovers it.
 
 use crate::broker::Broker;
+use crate::broker::replication::{CATALOG, Command, diverged};
 use crate::cluster::context::{Context, MAINTENANCE_INTERVAL};
 use crate::cluster::controller::Controller;
 use crate::cluster::events::watch_shard;
@@ -20,10 +21,9 @@ use crate::cluster::state::State;
 use crate::cluster::status::Statuses;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{LogId, Types, on_disk};
-use crate::disk::Directory;
 use crate::error::unless;
-use crate::log::Log;
-use crate::replication::{CATALOG, Command, diverged};
+use crate::storage::log::Log;
+use crate::sys::disk::Directory;
 use crate::{Activity, Error, ErrorKind, Result};
 use openraft::alias::InstantOf;
 use openraft::type_config::TypeConfigExt;

@@ -1,6 +1,7 @@
 //! Finds the leader of each shard, and sends the proposals of this broker to it.
 
 use crate::Result;
+use crate::broker::replication::CATALOG;
 use crate::broker::{Leaders, Leadership};
 use crate::cluster::command::Proposal;
 use crate::cluster::context::Context;
@@ -10,7 +11,6 @@ use crate::cluster::shards::Shards;
 use crate::cluster::state::Session;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::Types;
-use crate::replication::CATALOG;
 use openraft::async_runtime::Select2;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;

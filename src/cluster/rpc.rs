@@ -14,7 +14,7 @@ use crate::cluster::message::Request;
 use crate::cluster::timing::Timing;
 use crate::cluster::transport::{Inbox, Lane, Transport};
 use crate::cluster::types::{ClusterId, Types};
-use crate::wait::Watermark;
+use crate::sys::wait::Watermark;
 use openraft::alias::OneshotSenderOf;
 use openraft::async_runtime::OneshotSender;
 use openraft::type_config::TypeConfigExt;

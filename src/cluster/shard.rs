@@ -2,6 +2,10 @@
 //! state machine. As leader, it also changes the membership of the group.
 
 use crate::broker::CLUSTER_DIRECTORY;
+use crate::broker::group::OFFSETS_TOPIC;
+use crate::broker::partition::Partition;
+use crate::broker::replication::{CATALOG, Command, diverged};
+use crate::broker::topic::{STEP_PARTITIONS, check_name};
 use crate::cluster::balance::compare_sharing;
 use crate::cluster::catch_up::CatchUp;
 use crate::cluster::codec::{Mirrored, Wire};
@@ -22,13 +26,9 @@ use crate::cluster::transport::Lane;
 use crate::cluster::types::{
     BrokerInfo, ClusterId, LogId, StoredMembers, Types, Vote, level_of, on_disk,
 };
-use crate::group::OFFSETS_TOPIC;
-use crate::log::{Cleanup, Shared, SharedOptions};
-use crate::partition::Partition;
-use crate::receipt::Durability;
-use crate::replication::{CATALOG, Command, diverged};
-use crate::settings::{Retention, TopicOptions};
-use crate::topic::{STEP_PARTITIONS, check_name};
+use crate::storage::log::{Cleanup, Shared, SharedOptions};
+use crate::storage::settings::{Retention, TopicOptions};
+use crate::sys::receipt::Durability;
 use crate::{Error, ErrorKind, Result};
 use openraft::alias::InstantOf;
 use openraft::async_runtime::watch::WatchReceiver;

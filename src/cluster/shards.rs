@@ -1,9 +1,9 @@
 //! The open replicas of this broker, and what they know about the brokers of the cluster.
 
+use crate::broker::replication::CATALOG;
 use crate::cluster::context::Context;
 use crate::cluster::raft::is_shortage;
 use crate::cluster::shard::Shard;
-use crate::replication::CATALOG;
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};

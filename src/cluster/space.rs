@@ -4,7 +4,7 @@
 //! All disks of a cluster fill up together, and deleting records is an entry too. So appends are
 //! refused before they become entries, while a reserve is still free.
 
-use crate::disk::DiskSpace;
+use crate::sys::disk::DiskSpace;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -3,6 +3,7 @@
 //! The status goes around Raft, because it matters most when there is no leader. Brokers exchange
 //! it every five heartbeats, and at once when something other than a figure has changed.
 
+use crate::broker::replication::CATALOG;
 use crate::broker::{Leaders, QuorumMember};
 use crate::cluster::context::Context;
 use crate::cluster::description::{
@@ -14,7 +15,6 @@ use crate::cluster::shards::Shards;
 use crate::cluster::space::Room;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{Types, on_disk};
-use crate::replication::CATALOG;
 use crate::{Error, ErrorKind, Result};
 use openraft::alias::InstantOf;
 use openraft::type_config::TypeConfigExt;

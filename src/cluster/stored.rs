@@ -5,6 +5,9 @@
 //! may have been acknowledged, and no caller was told that one has failed for certain.
 
 use crate::broker::CATALOG_COPY;
+use crate::broker::partition::Partition;
+use crate::broker::replication::{CATALOG, Command};
+use crate::broker::topology::process_of_checkpoints;
 use crate::cluster::codec::Wire;
 use crate::cluster::raft::hard_state::{
     AtomicFile, Checkpoint, CheckpointFile, Content, HardStateFile,
@@ -15,15 +18,13 @@ use crate::cluster::state::State;
 use crate::cluster::state::catalog::shard_count;
 use crate::cluster::types::{ClusterId, LEVEL, ensure_level};
 use crate::coordinator::Transactions;
-use crate::disk::Directory;
 use crate::error::unless;
-use crate::log::{Purges, Shared, SharedOptions};
-use crate::partition::Partition;
-use crate::receipt::Durability;
-use crate::replication::{CATALOG, Command, SHARD_COUNT_MAX};
-use crate::schedule::Maintenance;
-use crate::settings::TopicOptions;
-use crate::topology::process_of_checkpoints;
+use crate::storage::log::{Purges, Shared, SharedOptions};
+use crate::storage::settings::TopicOptions;
+use crate::storage::shard_map::SHARD_COUNT_MAX;
+use crate::sys::disk::Directory;
+use crate::sys::receipt::Durability;
+use crate::sys::schedule::Maintenance;
 use crate::{ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

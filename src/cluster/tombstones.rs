@@ -12,11 +12,11 @@ use crate::Result;
 use crate::cluster::context::Context;
 use crate::cluster::message::Request;
 
+use crate::broker::replication::{Command, Detached};
 use crate::cluster::shard::Shard;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{MARKER_PURGES_LEVEL, PURGES_LEVEL, on_disk};
-use crate::log::{PurgeEnds, Purges};
-use crate::replication::{Command, Detached};
+use crate::storage::log::{PurgeEnds, Purges};
 use std::sync::Arc;
 
 /// A partition whose tombstones or markers are old enough.

@@ -4,10 +4,10 @@
 //! next event.
 
 use crate::Result;
+use crate::broker::replication::Command;
 use crate::cluster::codec::{Mirror, malformed, mirror};
 use crate::cluster::command::Proposal;
 use crate::coordinator;
-use crate::replication::Command;
 use openraft::alias::{EntryOf, LeaderIdOf, LogIdOf, StoredMembershipOf, VoteOf};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, ConflictHint, TransferLeaderRequest,

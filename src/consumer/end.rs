@@ -6,12 +6,12 @@
 //! the gaps of compaction, so it always gets there.
 
 use super::options::{ConsumerOptions, Subscription};
+use crate::broker::partition::Partition;
+use crate::broker::topic::Topic;
 use crate::error::unless;
-use crate::log::{OffsetQuery, Offsets};
-use crate::partition::Partition;
-use crate::receipt::{Durability, Receipt};
 use crate::record::Isolation;
-use crate::topic::Topic;
+use crate::storage::log::{OffsetQuery, Offsets};
+use crate::sys::receipt::{Durability, Receipt};
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -9,6 +9,7 @@ mod options;
 mod read_ahead;
 mod rewind;
 mod stream;
+pub(crate) mod table;
 mod unfinished;
 
 pub use delivery::Delivery;
@@ -16,13 +17,13 @@ pub use options::{ConsumerOptions, Rebalance, Reset, StartAt};
 pub(crate) use rewind::{Ending, Inputs};
 pub use stream::RecordStream;
 
+use crate::broker::group::{Assignment, lost_while_late};
+use crate::broker::partition::Partition;
 use crate::broker::{GroupBackend, Membership};
 use crate::coordinator::{CommittedOffset, Ownership};
-use crate::group::{Assignment, lost_while_late};
-use crate::partition::Partition;
-use crate::receipt::Receipt;
 use crate::record::{Records, TopicPartition};
-use crate::wait::{Budget, sleep_until};
+use crate::sys::receipt::Receipt;
+use crate::sys::wait::{Budget, sleep_until};
 use crate::{ErrorKind, Result};
 use assigned::{Assigned, Signal, Sleeper};
 use commits::Commits;

@@ -6,11 +6,11 @@ use super::end::Ends;
 use super::rewind::Link;
 use crate::broker::Aborts;
 use crate::broker::Broker;
+use crate::broker::group::{Assignor, MemberOptions};
 use crate::coordinator;
 use crate::error::unless;
-use crate::group::{Assignor, MemberOptions};
-use crate::receipt::Durability;
 use crate::record::{Isolation, Timestamp, TopicPartition};
+use crate::sys::receipt::Durability;
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -818,7 +818,7 @@ impl Subscription {
                 let names = broker
                     .topics()?
                     .into_iter()
-                    .filter(|name| !crate::log::is_internal_name(name) && rule(name));
+                    .filter(|name| !crate::storage::log::is_internal_name(name) && rule(name));
                 // A permanent error must not stop all other topics.
                 // The group reports it when it looks at the topic.
                 names

@@ -17,9 +17,9 @@
 
 use super::assigned::{Assigned, Sleeper};
 use super::{Consumer, StartAt};
+use crate::broker::group::LogRecords;
 use crate::broker::{AbortCounts, Aborts, Report, Stage, Watcher};
 use crate::coordinator::{Commit, CommitKind, CommittedOffset};
-use crate::group::LogRecords;
 use crate::record::{Chunk, Records, TopicPartition};
 use crate::{Error, Result};
 use parking_lot::{Mutex, MutexGuard};

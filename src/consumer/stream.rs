@@ -5,7 +5,7 @@ use super::dispatch::Dispatcher;
 use super::unfinished::{Earlier, Unfinished};
 use super::{Consumer, ConsumerOptions, StartAt};
 use crate::record::{RecordRef, TopicPartition};
-use crate::wait::{Budget, sleep_until};
+use crate::sys::wait::{Budget, sleep_until};
 use crate::{Receipt, Result, Topic, TypedTopic};
 use futures_core::Stream;
 use std::future::poll_fn;

@@ -2,7 +2,7 @@
 
 use super::metrics::{Labels, encode_gauges, to_buckets};
 use crate::broker::Broker;
-use crate::kafka::{Figures, Stats};
+use crate::kafka::server::{Figures, Stats};
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;

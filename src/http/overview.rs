@@ -2,12 +2,12 @@
 
 use super::handler::{Parameters, Reply};
 use crate::broker::Broker;
+use crate::broker::group::{GroupDescription, GroupPartition, GroupState, MemberDescription};
+use crate::broker::partition::Partition;
+use crate::broker::topic::Topic;
 use crate::error::unless;
-use crate::group::{GroupDescription, GroupPartition, GroupState, MemberDescription};
-use crate::health::{Failure, Health};
-use crate::partition::Partition;
-use crate::settings::FlatOptions;
-use crate::topic::Topic;
+use crate::storage::settings::FlatOptions;
+use crate::sys::health::{Failure, Health};
 use crate::{ErrorKind, Result};
 use serde::Serialize;
 use std::collections::BTreeMap;

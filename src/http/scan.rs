@@ -6,10 +6,10 @@
 //! the cursor of that partition moves back to it. So the next page misses nothing.
 
 use super::handler::to_json;
-use crate::partition::Partition;
-use crate::receipt::Durability;
+use crate::broker::partition::Partition;
+use crate::broker::topic::Topic;
 use crate::record::{RecordRef, Records, Timestamp};
-use crate::topic::Topic;
+use crate::sys::receipt::Durability;
 use crate::{Error, Result};
 use memchr::memmem::Finder;
 use serde::{Serialize, Serializer};

@@ -11,8 +11,8 @@
 use super::compression::RECORDS_LEN_MAX;
 use super::decode::{Entry, Span, decode_records, decode_single};
 use super::{AsRecord, Compression, Header, Marker, Outcome, Record, TimestampSource};
-use crate::clock::Timestamp;
 use crate::error::Reason;
+use crate::sys::clock::Timestamp;
 use crate::{Error, ErrorKind, Result};
 use std::borrow::Cow;
 use std::cell::Cell;

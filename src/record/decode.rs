@@ -9,7 +9,7 @@
 
 use super::Header;
 use super::batch::{BATCH_HEADER_LEN, BatchRef, NULL};
-use crate::clock::Timestamp;
+use crate::sys::clock::Timestamp;
 use std::ops::Range;
 
 /// Length, attributes, timestamp, offset, lengths of key and value, count of headers: each has a

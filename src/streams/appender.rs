@@ -10,9 +10,9 @@
 //! Both rules need each batch to be stored before the next one is sent. Otherwise the second could
 //! take the place of a first one that has failed.
 
-use crate::partition::{Condition, Partition};
-use crate::receipt::{Appended, Durability, Receipt};
+use crate::broker::partition::{Condition, Partition};
 use crate::record::{Batch, BatchProducer, Compression, SealedBatch};
+use crate::sys::receipt::{Appended, Durability, Receipt};
 use crate::{Error, ErrorKind, Result};
 use std::collections::VecDeque;
 use std::task::Waker;

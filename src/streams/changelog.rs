@@ -18,9 +18,9 @@
 use super::appender::{Appender, taken_over};
 use super::output::{BATCH_BYTES, Destination};
 use super::state::{Extent, Migrations, State, Store};
-use crate::partition::Partition;
+use crate::broker::partition::Partition;
+use crate::broker::topology::{CHECKPOINT_HEADER, Checkpoint, VERSION};
 use crate::record::{Batch, Header, Record, RecordRef, Records, Timestamp, TopicPartition};
-use crate::topology::{CHECKPOINT_HEADER, Checkpoint, VERSION};
 use crate::{Error, Result};
 use std::collections::HashMap;
 use std::time::Duration;

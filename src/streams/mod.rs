@@ -79,11 +79,11 @@ pub use state::State;
 pub use test_driver::{TestDriver, TestOutput};
 pub use windows::{Aggregate, Sliding, Summary, Window, Windows};
 
+use crate::broker::topic::{Topic, check_name};
+use crate::broker::topology::{Definition, Topics, checkpoints_topic};
 use crate::error::{BoxError, unless};
 use crate::record::{RecordRef, Timestamp};
-use crate::settings::TopicOptions;
-use crate::topic::{Topic, check_name};
-use crate::topology::{Definition, Topics, checkpoints_topic};
+use crate::storage::settings::TopicOptions;
 use crate::{Assignor, Broker, ErrorKind, Result};
 use operator::Functions;
 use std::sync::Arc;

@@ -4,12 +4,12 @@
 use super::appender::Appender;
 use super::operator::Failure;
 use super::test_driver::TestOutput;
-use crate::partition::Partition;
+use crate::broker::partition::Partition;
+use crate::broker::topic::{Topic, dead_letter};
+use crate::broker::topology::{Moment, Phase};
 use crate::record::{
     AsRecord, Batch, BatchMark, BatchProducer, Header, Record, RecordRef, Timestamp,
 };
-use crate::topic::{Topic, dead_letter};
-use crate::topology::{Moment, Phase};
 use crate::{Broker, Error, ErrorKind, Result, TypedTopic};
 use indexmap::IndexMap;
 use std::collections::BTreeMap;

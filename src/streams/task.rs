@@ -8,13 +8,15 @@ use super::input::{BufferedBytes, Input, Inputs, Next, Place, Turn};
 use super::operator::{Arrival, Failure, Functions, Operator, guard};
 use super::output::{Destination, Outbox, Sink, Source};
 use super::state::{Extent, State};
+use crate::broker::partition::Partition;
+use crate::broker::topic::Topic;
+use crate::broker::topology::{
+    Checkpoint, InputPosition, Moment, Outlook, StateForm, checkpoints_topic,
+};
 use crate::coordinator::CommittedOffset;
 use crate::error::unless;
-use crate::partition::Partition;
-use crate::receipt::Durability;
 use crate::record::{Batch, Isolation, OwnedRecord, Timestamp, TransactionStep};
-use crate::topic::Topic;
-use crate::topology::{Checkpoint, InputPosition, Moment, Outlook, StateForm, checkpoints_topic};
+use crate::sys::receipt::Durability;
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::sync::Arc;

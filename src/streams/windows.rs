@@ -1,7 +1,7 @@
 //! Windows of time and their aggregates: ready-made states for a key.
 
 use crate::Timestamp;
-use crate::clock::millis;
+use crate::sys::clock::millis;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-"""Writes the files `batch-*.bin`: record batches as kafka-python encodes them. `src/record/tests.rs` says what is in them.
+"""Writes the files `batch-*.bin`: record batches as kafka-python encodes them. `src/record/tests/mod.rs` says what is in them.
 
     pip install kafka-python==3.0.12 python-snappy lz4 zstandard && python batches.py
 """

@@ -25,7 +25,7 @@ struct Bug<'a> {
 ///
 /// ```text
 /// # acknowledge before the sync
-/// src/log/mod.rs, found by suites partition_crash
+/// src/storage/log/mod.rs, found by suites partition_crash
 ///  a line that stays
 /// -a line that goes
 /// +a line that comes

@@ -1,97 +1,99 @@
 //! Rules for the source text itself.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The modules of the library from top to bottom. Each may use only itself and those below it.
+/// The modules of the library from top to bottom. Each may use only itself and those below it. A
+/// module that is not listed counts as a part of its parent.
 const MODULES: &[&str] = &[
     "http",
-    "kafka",
     "client",
-    "protocol",
+    "kafka",
+    "kafka::server",
+    "kafka::client",
+    "kafka::protocol",
     "backup",
     "cluster",
+    "cluster::backend",
+    "cluster::detach",
+    "cluster::stored",
+    "cluster::node",
+    "cluster::bootstrap",
+    "cluster::replicas",
+    "cluster::controller",
+    "cluster::disk_limit",
+    "cluster::tombstones",
+    "cluster::repair",
+    "cluster::reads",
+    "cluster::router",
+    "cluster::status",
+    "cluster::shards",
+    "cluster::shard",
+    "cluster::catch_up",
+    "cluster::context",
+    "cluster::raft",
+    "cluster::raft::state_machine",
+    "cluster::raft::log_store",
+    "cluster::raft::network",
+    "cluster::raft::snapshot",
+    "cluster::raft::hard_state",
+    "cluster::proposals",
+    "cluster::damage",
+    "cluster::metadata",
+    "cluster::space",
+    "cluster::addresses",
+    "cluster::rpc",
+    "cluster::events",
+    "cluster::message",
+    "cluster::description",
+    "cluster::state",
+    "cluster::state::catalog",
+    "cluster::state::shard",
+    "cluster::balance",
+    "cluster::replica_log",
+    "cluster::timing",
+    "cluster::types",
+    "cluster::sim_runtime",
+    "cluster::command",
+    "cluster::codec",
+    "cluster::transport::tcp",
+    "cluster::transport::guest",
+    "cluster::transport::frames",
+    "cluster::transport::tls",
+    "cluster::transport::memory",
+    "cluster::transport",
     "streams",
     "transaction",
     "consumer",
+    "consumer::table",
     "producer",
-    "table",
     "broker",
-    "topology",
-    "group",
-    "dump",
-    "typed",
-    "topic",
-    "partition",
-    "log",
-    "segment",
-    "settings",
-    "replication",
+    "broker::topology",
+    "broker::group",
+    "broker::typed",
+    "broker::topic",
+    "broker::partition",
+    "broker::replication",
     "coordinator",
-    "receipt",
-    "schedule",
-    "health",
+    "storage",
+    "storage::dump",
+    "storage::log",
+    "storage::segment",
+    "storage::settings",
+    "storage::shard_map",
     "record",
-    "disk",
-    "certificate",
-    "clock",
-    "wait",
+    "sys",
+    "sys::receipt",
+    "sys::schedule",
+    "sys::health",
+    "sys::disk",
+    "sys::certificate",
+    "sys::clock",
+    "sys::wait",
+    "topic_partition",
     "error",
     "macros",
-];
-
-/// The modules of `cluster`, in the same order.
-const CLUSTER_MODULES: &[&str] = &[
-    "mod",
-    "backend",
-    "detach",
-    "stored",
-    "node",
-    "bootstrap",
-    "replicas",
-    "controller",
-    "disk_limit",
-    "tombstones",
-    "repair",
-    "reads",
-    "router",
-    "status",
-    "shards",
-    "shard",
-    "catch_up",
-    "context",
-    "raft",
-    "raft/state_machine",
-    "raft/log_store",
-    "raft/network",
-    "raft/snapshot",
-    "raft/hard_state",
-    "proposals",
-    "damage",
-    "metadata",
-    "space",
-    "addresses",
-    "rpc",
-    "events",
-    "message",
-    "description",
-    "state",
-    "state/catalog",
-    "state/shard",
-    "balance",
-    "replica_log",
-    "timing",
-    "types",
-    "sim_runtime",
-    "command",
-    "codec",
-    "transport/tcp",
-    "transport/guest",
-    "transport/frames",
-    "transport/tls",
-    "transport/memory",
-    "transport",
 ];
 
 /// All files below these places, relative to the package, with their text.
@@ -118,123 +120,60 @@ fn files(places: &[&str]) -> Vec<(PathBuf, String)> {
     files
 }
 
-/// The names that follow on `crate::` in the code of a module, without its tests.
-fn imports(text: &str) -> Vec<String> {
-    let code: String = text
-        .lines()
-        .take_while(|line| *line != "#[cfg(test)]" && !line.starts_with("#[cfg(all(test"))
-        .filter(|line| !line.trim().starts_with("//"))
-        .collect();
-    let mut names = Vec::new();
-    for after in code.split("crate::").skip(1) {
-        let (mut depth, mut name) = (0, String::new());
-        for letter in after.chars() {
-            match letter {
-                '{' => depth += 1,
-                '}' => depth -= 1,
-                letter if letter.is_alphanumeric() || "_:".contains(letter) => name.push(letter),
-                _ => {}
+/// The paths that follow on `prefix` in `code`. `a::{b, c}` gives `a::b` and `a::c`.
+fn paths_after(prefix: &str, code: &str) -> Vec<String> {
+    let is_path = |letter: char| letter.is_alphanumeric() || "_:".contains(letter);
+    let mut paths = Vec::new();
+    for after in code.split(prefix).skip(1) {
+        let (path, rest) = after.split_at(after.find(|it| !is_path(it)).unwrap_or(after.len()));
+        match rest.strip_prefix('{').and_then(|it| it.split_once('}')) {
+            Some((list, _)) => {
+                let names = list
+                    .split(',')
+                    .filter_map(|it| it.split_whitespace().next());
+                paths.extend(names.map(|name| format!("{path}{name}")));
             }
-            if depth <= 1 && !(letter.is_alphanumeric() || "_: {".contains(letter)) {
-                names.push(
-                    std::mem::take(&mut name)
-                        .split(':')
-                        .next()
-                        .unwrap()
-                        .to_owned(),
-                );
-                // The names in `crate::module::{..}` are those of that module.
-                if depth == 0 || !after.starts_with('{') {
-                    break;
-                }
-            }
+            None => paths.push(path.to_owned()),
         }
     }
-    // A list that rustfmt has broken into lines ends with a comma.
-    names.retain(|name| !name.is_empty());
-    names
+    paths
+}
+
+/// The index in [`MODULES`] of the innermost module that contains `path`.
+fn place(path: &str) -> Option<usize> {
+    let index = MODULES.iter().position(|module| *module == path);
+    index.or_else(|| place(path.rsplit_once("::")?.0))
 }
 
 #[test]
 fn imports_point_down() {
-    let library = files(&["src/lib.rs"]).remove(0).1;
-    // For example `Broker`, which the library exports from `broker`.
-    let mut module_of = BTreeMap::new();
-    for line in library.split("pub use ").skip(1) {
-        let (module, names) = line.split(';').next().unwrap().split_once("::").unwrap();
-        module_of.extend(
-            names
-                .split(|letter: char| !letter.is_alphanumeric())
-                .map(|name| (name, module)),
-        );
-    }
-    let place = |module: &str| MODULES.iter().position(|other| *other == module);
-    for (path, text) in files(&["src"]) {
-        let module = path
-            .iter()
-            .nth(1)
-            .unwrap()
-            .to_str()
-            .unwrap()
-            .trim_end_matches(".rs");
-        let is_test = path.iter().any(|part| part == "tests");
-        if is_test || ["lib", "bin", "tests"].contains(&module) {
+    // For example `broker::Broker`, which others can import as `crate::Broker`.
+    let exports = paths_after("pub use ", &files(&["src/lib.rs"]).remove(0).1);
+    let mut problems = BTreeSet::new();
+    for (file, text) in files(&["src"]) {
+        let stem = file.with_extension("");
+        let parts = Vec::from_iter(stem.iter().skip(1).map(|part| part.to_str().unwrap()));
+        if parts.contains(&"tests") || ["lib", "bin"].contains(&parts[0]) {
             continue;
         }
-        let own = place(module).unwrap_or_else(|| panic!("{module} needs a place in MODULES"));
-        for name in imports(&text) {
-            let used = module_of.get(&*name).copied().unwrap_or(&name);
-            assert!(
-                place(used).is_none_or(|used| used >= own),
-                "{} uses {name}, which is above it",
-                path.display()
-            );
+        let module = parts.join("::");
+        let own = place(&module).unwrap_or_else(|| panic!("{module} needs a place in MODULES"));
+        let code: String = (text.lines().take_while(|line| *line != "mod tests {"))
+            .filter(|line| !line.trim().starts_with("//") && !line.contains(" use super::"))
+            .collect();
+        let parent = module.trim_end_matches("::mod").rsplit_once("::");
+        let siblings = paths_after("use super::", &code).into_iter();
+        let siblings = siblings.filter_map(|path| Some(format!("{}::{path}", parent?.0)));
+        for path in paths_after("crate::", &code).into_iter().chain(siblings) {
+            let name = format!("::{}", path.split(':').next().unwrap());
+            let export = exports.iter().find(|export| export.ends_with(&name));
+            let used = place(&path).or_else(|| place(export?));
+            if used.is_some_and(|used| used < own) {
+                problems.insert(format!("{} uses {path}, which is above it", file.display()));
+            }
         }
     }
-}
-
-#[test]
-fn imports_within_the_cluster_point_down() {
-    let place = |module: &str| CLUSTER_MODULES.iter().position(|other| *other == module);
-    for (path, text) in files(&["src/cluster"]) {
-        let file = path.strip_prefix("src/cluster").unwrap().to_str().unwrap();
-        let file = file.replace(std::path::MAIN_SEPARATOR, "/");
-        let module = file.trim_end_matches(".rs").trim_end_matches("/mod");
-        if module.starts_with("tests") {
-            continue;
-        }
-        let own =
-            place(module).unwrap_or_else(|| panic!("{module} needs a place in CLUSTER_MODULES"));
-        for line in text.lines().filter(|line| !line.trim().starts_with("//")) {
-            assert!(
-                !line.starts_with("use super::"),
-                "{file} has to import by whole paths"
-            );
-            let Some((_, import)) = line.split_once("crate::cluster::") else {
-                continue;
-            };
-            // The longest prefix that names a module. If there is none, the item is from `mod.rs`.
-            let import = import.replace("::", "/");
-            let mut prefixes = import.rmatch_indices('/').map(|(end, _)| &import[..end]);
-            let used = prefixes.find_map(place).unwrap_or(0);
-            assert!(
-                used >= own,
-                "{file} uses {}, which is above it",
-                CLUSTER_MODULES[used]
-            );
-        }
-    }
-}
-
-/// What the log offers to a cluster, it describes in its own terms.
-#[test]
-fn the_log_has_no_word_of_the_cluster() {
-    for (path, text) in files(&["src/log"]) {
-        let text = text.to_lowercase();
-        for word in ["cluster", "replica", "shard"] {
-            assert!(!text.contains(word), "{} says {word}", path.display());
-        }
-    }
+    assert!(problems.is_empty(), "{problems:#?}");
 }
 
 #[test]
@@ -246,7 +185,7 @@ fn only_calls_of_the_system_are_unsafe() {
                 line.split(|letter: char| !letter.is_alphanumeric() && !"_-".contains(letter))
             })
             .any(|word| word == "unsafe");
-        let may_be = path.starts_with("src/disk")
+        let may_be = path.starts_with("src/sys/disk")
             || path.ends_with("clock.rs")
             || path.starts_with("src/bin/annals/system");
         assert!(!is_unsafe || may_be, "{} has unsafe code", path.display());

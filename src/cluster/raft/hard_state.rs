@@ -8,7 +8,7 @@
 
 use crate::cluster::codec::{Wire, mirror};
 use crate::cluster::types::{ClusterId, LogId, Vote};
-use crate::disk::Directory;
+use crate::sys::disk::Directory;
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -5,14 +5,14 @@
 //! journal can be truncated between any two entries. The latest entries are also kept in memory,
 //! because they are sent to the followers and applied a moment later.
 
+use crate::broker::partition::Partition;
 use crate::cluster::codec::{Mirror, Wire};
 use crate::cluster::raft::hard_state::{HardState, HardStateFile};
 use crate::cluster::types::{Entry, LogId, Types, Vote, entry_len, on_disk};
-use crate::log::retention;
-use crate::partition::Partition;
-use crate::receipt::Durability;
 use crate::record::Record;
-use crate::settings::Retention;
+use crate::storage::log::retention;
+use crate::storage::settings::Retention;
+use crate::sys::receipt::Durability;
 use crate::{Error, ErrorKind, Result};
 use futures_util::{Stream, StreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};

@@ -10,6 +10,9 @@
 //! and keeps a [`Digest`] of its entries for replicas to compare. A replica that differs stops with
 //! `Diverged`.
 
+use crate::broker::partition::Partition;
+use crate::broker::replication::{CATALOG, Command, diverged};
+use crate::broker::topic::Removal;
 use crate::broker::{Broker, TRANSACTIONS_TOPIC, WeakBroker, read_transactions};
 use crate::cluster::codec::Wire;
 use crate::cluster::command::{Outcome, Proposal};
@@ -25,10 +28,7 @@ use crate::cluster::types::{
     Entry, LogId, StoredMembers, TOPIC_STEPS_LEVEL, Types, ensure_level, level_of, on_disk,
 };
 use crate::error::unless;
-use crate::partition::Partition;
 use crate::record::{FRAME_LEN, place};
-use crate::replication::{CATALOG, Command, diverged};
-use crate::topic::Removal;
 use crate::{Error, ErrorKind, Result};
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -273,7 +273,7 @@ impl StateMachine {
     }
 
     /// The purges of tombstones that the present state allows. This may wait for the disk.
-    pub(crate) fn purges_of(&self, key: (u128, u32)) -> crate::log::Purges {
+    pub(crate) fn purges_of(&self, key: (u128, u32)) -> crate::storage::log::Purges {
         let inner = self.inner.lock();
         let row = inner.state.shard.logs.get(&key);
         row.map(|row| row.purges).unwrap_or_default()

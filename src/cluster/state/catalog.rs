@@ -5,8 +5,8 @@ use crate::broker::{Broker, too_many_topics};
 use crate::cluster::balance::{REPLICATION_FACTOR, Racks, ReplicaSets};
 use crate::cluster::types::{BrokerInfo, Members, TRANSACTION_RULES_LEVEL};
 use crate::coordinator::{self, Coordinator, FactsOf, Millis, TopicFacts, TransactionRules};
-use crate::replication::{INITIAL_SHARD_COUNT, SHARD_COUNT_MAX};
-use crate::settings::TopicDefinition;
+use crate::storage::settings::TopicDefinition;
+use crate::storage::shard_map::{INITIAL_SHARD_COUNT, SHARD_COUNT_MAX};
 use crate::{Error, Result};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -117,10 +117,12 @@ impl CatalogState {
         if self.find(name).is_some() {
             bail!(AlreadyExists, "there is a topic {name}");
         }
-        crate::topic::name::ensure_portable(name)?;
+        crate::broker::topic::name::ensure_portable(name)?;
         let mut names = self.topics.values().map(|row| &row.name);
         if let Some(other) = names.find(|other| other.eq_ignore_ascii_case(name)) {
-            return Err(crate::topic::name::differs_only_in_case(name, other));
+            return Err(crate::broker::topic::name::differs_only_in_case(
+                name, other,
+            ));
         }
         if self.topics.len() >= Broker::TOPICS_MAX {
             return Err(too_many_topics());

@@ -10,12 +10,12 @@ pub(super) mod shard;
 use serde::{Deserialize, Serialize};
 
 use crate::Result;
+use crate::broker::replication::{CATALOG, Command};
 use crate::cluster::codec::{Mirror, Wire, mirror};
 use crate::cluster::command::{Outcome, Sender};
 use crate::cluster::state::catalog::CatalogState;
 use crate::cluster::state::shard::ShardState;
 use crate::cluster::types::{Entry, LeaderId, LogId, Members, StoredMembers, Types};
-use crate::replication::{CATALOG, Command};
 use openraft::EntryPayload;
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
 use std::collections::BTreeMap;

@@ -1,12 +1,12 @@
 //! The state of a data shard: where each of its partitions starts and ends, and their producers.
 
 use crate::Result;
+use crate::broker::replication::Command;
 use crate::cluster::command::Outcome;
 use crate::cluster::replica_log::BatchSummary;
-use crate::log::Purges;
-use crate::log::producers::{Admission, Producers};
 use crate::record::BatchRef;
-use crate::replication::Command;
+use crate::storage::log::Purges;
+use crate::storage::log::producers::{Admission, Producers};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -1,12 +1,12 @@
 //! The replica of a partition is replaced while a program uses it.
 
-use crate::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets, SharedOptions};
-use crate::partition::{AtEnd, Condition, Partition, Route};
-use crate::receipt::Receipt;
+use crate::broker::partition::{AtEnd, Condition, Partition, Route};
+use crate::broker::replication::Done;
+use crate::broker::topic::{PartitionSource, WeakTopic};
 use crate::record::SealedBatch;
-use crate::replication::Done;
+use crate::storage::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets, SharedOptions};
 use crate::support::TempDir;
-use crate::topic::{PartitionSource, WeakTopic};
+use crate::sys::receipt::Receipt;
 use crate::{Broker, Durability, ErrorKind, Record, Result, StartAt, Topic, TopicOptions};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -71,7 +71,7 @@ impl Route for ToOthers {
 fn orders() -> Result<(Broker, Topic, Others)> {
     let mut options = Broker::options();
     options.shared = SharedOptions {
-        cleanup: crate::log::Cleanup::External,
+        cleanup: crate::storage::log::Cleanup::External,
         ..SharedOptions::default()
     };
     let (broker, others) = (options.open_in_memory()?, Others::default());

@@ -1,12 +1,12 @@
 //! Calls that block for the leader, on a broker without a replica. The simulation cannot block.
 
-use crate::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets, SharedOptions};
-use crate::partition::{AtEnd, Condition, Partition, Route};
-use crate::receipt::{Pending, Receipt};
+use crate::broker::partition::{AtEnd, Condition, Partition, Route};
+use crate::broker::replication::Done;
+use crate::broker::topic::PartitionSource;
 use crate::record::SealedBatch;
-use crate::replication::Done;
-use crate::topic::PartitionSource;
-use crate::wait::Watermark;
+use crate::storage::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets, SharedOptions};
+use crate::sys::receipt::{Pending, Receipt};
+use crate::sys::wait::Watermark;
 use crate::{
     Broker, Consumer, Durability, ErrorKind, Rebalance, Result, StartAt, Timestamp, Topic,
     TopicOptions,
@@ -99,7 +99,7 @@ impl Route for Leader {
 fn consumer() -> Result<(Broker, Consumer, Leader)> {
     let mut options = Broker::options();
     options.shared = SharedOptions {
-        cleanup: crate::log::Cleanup::External,
+        cleanup: crate::storage::log::Cleanup::External,
         ..SharedOptions::default()
     };
     let broker = options.open_in_memory()?;
@@ -150,7 +150,7 @@ fn the_sender_of_a_sealed_batch_decides_how_long_it_waits_for_room() -> Result<(
     let log = broker.topic("orders")?.partition(0)?;
     let full = log.wait_for_leader(Duration::ZERO).unwrap_err();
     assert_eq!(full.kind(), ErrorKind::BufferFull);
-    let sealed = crate::log::producer_state::tests::plain(&[("key", "value")]);
+    let sealed = crate::storage::log::producer_state::tests::plain(&[("key", "value")]);
     let sent = log.append_sealed(sealed, Durability::Durable, Condition::None);
     sent.wait().map(drop)
 }

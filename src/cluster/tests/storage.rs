@@ -1,5 +1,7 @@
 //! openraft's own tests for everything that stores something.
 
+use crate::broker::partition::PartitionOptions;
+use crate::broker::replication::CATALOG;
 use crate::broker::{Broker, BrokerOptions};
 use crate::cluster::metadata::Metadata;
 use crate::cluster::proposals::ProposalQueue;
@@ -8,12 +10,10 @@ use crate::cluster::raft::log_store::Journal;
 use crate::cluster::raft::state_machine::StateMachine;
 use crate::cluster::sim_runtime::Runtime;
 use crate::cluster::types::{LEVEL, Types};
-use crate::disk::SimDisk;
-use crate::partition::PartitionOptions;
-use crate::receipt::Durability;
-use crate::replication::CATALOG;
-use crate::schedule::Maintenance;
 use crate::support::Adjust;
+use crate::sys::disk::SimDisk;
+use crate::sys::receipt::Durability;
+use crate::sys::schedule::Maintenance;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{AsyncRuntime, StorageError};
 use std::sync::Arc;

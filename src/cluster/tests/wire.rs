@@ -1,6 +1,7 @@
 //! The formats of messages and records: nothing is lost on the way, nothing that is damaged makes a
 //! broker panic, and the bytes stay the same.
 
+use crate::broker::replication::Command;
 use crate::cluster::codec::{Mirrored, Wire};
 use crate::cluster::command::{Proposal, Sender};
 use crate::cluster::message::{CopiedRecords, RaftRequest, Request};
@@ -11,7 +12,6 @@ use crate::cluster::state::State;
 use crate::cluster::types::{BrokerInfo, ClusterId, Entry, LeaderId, LogId, Types, Vote};
 use crate::coordinator::{self, Action, Commit, CommitEntry, CommitKind, Committed, Host, Profile};
 use crate::record::TopicPartition;
-use crate::replication::Command;
 use crate::{Error, ErrorKind};
 use openraft::raft::{AppendError, AppendResult, ConflictHint, TransferLeaderRequest};
 use openraft::{EntryPayload, Membership};

@@ -1,6 +1,6 @@
 //! Certificates of brokers, and connections that are encrypted with them.
 
-use crate::certificate::Validity;
+use crate::sys::certificate::Validity;
 use crate::{Error, Result};
 use parking_lot::Mutex;
 use std::fmt;

@@ -5,7 +5,7 @@ use super::*;
 use crate::cluster::replica_log::ReplicaLog;
 use crate::record::place;
 
-use crate::settings::Compaction;
+use crate::storage::settings::Compaction;
 
 /// What a client does in one of the histories.
 #[derive(Clone, Copy, Debug)]

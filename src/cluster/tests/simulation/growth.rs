@@ -1,7 +1,7 @@
 //! Clusters that get more shards, racks and versions.
 
 use super::*;
-use crate::settings::TopicDefinition;
+use crate::storage::settings::TopicDefinition;
 
 /// The version and the rack with which each broker is started next.
 #[derive(Default)]

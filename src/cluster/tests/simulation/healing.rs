@@ -82,7 +82,7 @@ impl World {
         for topic in broker.topics().unwrap() {
             for partition in 0..PARTITIONS {
                 let log = broker.topic(&topic).unwrap().log(partition).unwrap();
-                let damage = crate::log::repair::verify(&log, &mut |_| {}).unwrap();
+                let damage = crate::storage::log::repair::verify(&log, &mut |_| {}).unwrap();
                 assert!(damage.is_empty(), "on broker {number}: {damage:?}");
             }
         }
@@ -286,7 +286,7 @@ fn damage_that_all_replicas_have_is_an_error_until_it_is_deleted() {
         (1..=3).for_each(|number| world.damage(number, 0));
         let fetched = world
             .old(1)
-            .fetch(2, crate::log::FetchLimits::about(100))
+            .fetch(2, crate::storage::log::FetchLimits::about(100))
             .await;
         assert_eq!(fetched.unwrap_err().kind(), ErrorKind::Corrupt);
         world.assert_reads_all(1, 4).await;
@@ -329,7 +329,7 @@ fn a_power_cut_at_any_moment_of_a_repair_loses_nothing() {
             world.start(1, image).await;
             let log = world.broker(1).topic("old").unwrap().log(0).unwrap();
             assert_eq!((log.bounds.start(), log.bounds.end()), (0, RECORD_COUNT));
-            let damage = crate::log::repair::verify(&log, &mut |_| {}).unwrap();
+            let damage = crate::storage::log::repair::verify(&log, &mut |_| {}).unwrap();
             assert!(damage.iter().all(|it| it.offset == 2), "{damage:?}");
             world.stop(1).await;
         }
@@ -491,7 +491,7 @@ fn a_replica_with_damaged_files_joins_its_shard_again_under_a_new_id() {
             world.until_healthy().await;
             assert_ne!(world.replica_id(2), old_id);
             let log = world.broker(2).topic("old").unwrap().log(0).unwrap();
-            let damage = crate::log::repair::verify(&log, &mut |_| {}).unwrap();
+            let damage = crate::storage::log::repair::verify(&log, &mut |_| {}).unwrap();
             assert_eq!(damage.is_empty(), place == "/old/0/state");
             world.assert_heals(2).await;
 
@@ -667,7 +667,7 @@ fn a_command_that_finds_no_room_is_finished_later() {
 
 #[test]
 fn the_partitions_of_a_damaged_replica_stay_if_its_replacement_is_interrupted() {
-    use crate::disk::{Fault, Operation};
+    use crate::sys::disk::{Fault, Operation};
     Runtime::with_seed(1).block_on(async {
         let world = World::with_segments().await;
         sleep(10_000).await;
@@ -686,7 +686,7 @@ fn the_partitions_of_a_damaged_replica_stay_if_its_replacement_is_interrupted() 
         .await;
         world.until_healthy().await;
         let log = world.broker(2).topic("old").unwrap().log(0).unwrap();
-        let damage = crate::log::repair::verify(&log, &mut |_| {}).unwrap();
+        let damage = crate::storage::log::repair::verify(&log, &mut |_| {}).unwrap();
         assert!(!damage.is_empty());
     });
 }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::cluster::raft::hard_state::HardStateFile;
 use crate::cluster::types::ClusterId;
-use crate::disk::Directory;
+use crate::sys::disk::Directory;
 
 /// The id of the neighbour's topic `orders` in the random simulation. Its partitions
 /// are in the same shards as ours.

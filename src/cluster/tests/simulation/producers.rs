@@ -5,9 +5,9 @@ use super::*;
 use crate::cluster::raft::state_machine::initial_state;
 use crate::coordinator::{Init, Origin, ProducerEpoch, TransactionAction};
 use crate::error::Reason;
-use crate::log::producer_state::tests::{idempotent, marker, transactional};
 use crate::record::{Condition, Outcome, SealedBatch};
-use crate::replication::INITIAL_SHARD_COUNT;
+use crate::storage::log::producer_state::tests::{idempotent, marker, transactional};
+use crate::storage::shard_map::INITIAL_SHARD_COUNT;
 use crate::{Durability, Isolation, Receipt, Records};
 
 impl World {

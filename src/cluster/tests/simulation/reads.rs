@@ -1,9 +1,9 @@
 //! Brokers read partitions of which they have no replica, or one that is behind or goes away.
 
 use super::*;
-use crate::log::{FetchLimits, OffsetQuery};
-use crate::partition::{Condition, Reader};
-use crate::settings::Compaction;
+use crate::broker::partition::{Condition, Reader};
+use crate::storage::log::{FetchLimits, OffsetQuery};
+use crate::storage::settings::Compaction;
 use crate::{Durability, Records, StartAt, Table};
 
 /// Reads on until the reader has reached `end`.
@@ -235,7 +235,7 @@ fn a_process_that_does_not_own_the_directory_sends_nothing() {
     Runtime::with_seed(1).block_on(async {
         let world = World::with_orders().await;
         let log = world.partition(1, "orders");
-        let sealed = crate::log::producer_state::tests::plain(&[("key", "value")]);
+        let sealed = crate::storage::log::producer_state::tests::plain(&[("key", "value")]);
         world.broker(1).owned_directory().unwrap().1.release();
         let sent = log.append_sealed(sealed, Durability::Durable, Condition::None);
         let at_once = sent.finish(Some(std::task::Waker::noop()));

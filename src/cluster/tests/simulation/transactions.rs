@@ -9,9 +9,9 @@ use super::reads::read_to;
 use super::*;
 use crate::coordinator::{Origin, ProducerEpoch, TransactionAction};
 use crate::error::Reason;
-use crate::log::OffsetQuery;
-use crate::log::producer_state::tests::transactional;
 use crate::record::{Condition, Outcome, TopicPartition};
+use crate::storage::log::OffsetQuery;
+use crate::storage::log::producer_state::tests::transactional;
 use crate::{CommittedOffset, Durability};
 
 const IDS: [&str; 2] = ["left", "right"];

@@ -1,0 +1,113 @@
+//! The server's own tables, which are compacted topics that no client can see or use.
+//!
+//! So they survive a restart, and all brokers of a cluster have them.
+
+use crate::broker::Broker;
+use crate::broker::topic::{ACLS_TOPIC, USERS_TOPIC, is_for_security};
+use crate::consumer::table::Table;
+use crate::error::unless;
+use crate::record::Record;
+use crate::storage::settings::{Compaction, TopicOptions};
+use crate::{ErrorKind, Result};
+use parking_lot::Mutex;
+use std::time::Duration;
+
+pub(crate) const GROUP_SETTINGS_TOPIC: &str = "__kafka_group_settings";
+pub(crate) const OWNERS_TOPIC: &str = "__kafka_owners";
+
+/// So many changes are stored together or not at all. They fit into one batch.
+const BATCH_CHANGES_MAX: usize = 100;
+
+pub(crate) fn is_server_topic(name: &str) -> bool {
+    // Some file systems ignore the case of letters.
+    [ACLS_TOPIC, GROUP_SETTINGS_TOPIC, OWNERS_TOPIC, USERS_TOPIC]
+        .iter()
+        .any(|it| name.eq_ignore_ascii_case(it))
+}
+
+/// Sets the value of a key. `None` removes the key.
+pub(crate) struct Change {
+    pub(crate) key: Vec<u8>,
+    pub(crate) value: Option<Vec<u8>>,
+}
+
+/// One such table. Its topic is created by the first write.
+pub(crate) struct StoredTable {
+    broker: Broker,
+    name: &'static str,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The content of the topic, with its id.
+    loaded: Option<(u128, Table)>,
+    /// The topic was looked for on the disk. It can only come through the broker afterwards.
+    has_searched: bool,
+    /// The id and the progress of the table that [`StoredTable::read_if_changed`] has last passed on.
+    seen: Option<(u128, u64)>,
+}
+
+impl StoredTable {
+    pub(crate) fn new(broker: &Broker, name: &'static str) -> Self {
+        Self {
+            broker: broker.clone(),
+            name,
+            state: Mutex::default(),
+        }
+    }
+
+    /// Blocks until the changes are durable.
+    pub(crate) fn store(&self, changes: &[Change]) -> Result<()> {
+        let _overdraft = is_for_security(self.name).then(|| self.broker.overdraw_space());
+        for batch in changes.chunks(BATCH_CHANGES_MAX) {
+            let compaction = Compaction::ByKey(Duration::from_secs(86_400));
+            let options = TopicOptions::new().compaction(compaction);
+            let partition = self.broker.ensure_topic(self.name, options)?.partition(0)?;
+            partition.reopen_if_failed()?;
+            let records = batch.iter().map(|Change { key, value }| match value {
+                Some(value) => Record::new(value).key(key),
+                None => Record::tombstone().key(key),
+            });
+            partition.append(records).wait()?;
+        }
+        Ok(())
+    }
+
+    /// Brings the table up to date and reads it. `None` if nothing was ever written.
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Table) -> T) -> Result<Option<T>> {
+        let mut state = self.state.lock();
+        self.update(&mut state)?;
+        Ok(state.loaded.as_ref().map(|(_, table)| read(table)))
+    }
+
+    /// Like [`StoredTable::read`], unless the table is as it was when this has last succeeded.
+    pub(crate) fn read_if_changed(
+        &self,
+        read: impl FnOnce(Option<&Table>) -> Result<()>,
+    ) -> Result<()> {
+        let mut state = self.state.lock();
+        self.update(&mut state)?;
+        let loaded = state.loaded.as_ref();
+        let version = loaded.map(|(id, table)| (*id, table.progress()));
+        if version != state.seen {
+            read(loaded.map(|(_, table)| table))?;
+            state.seen = version;
+        }
+        Ok(())
+    }
+
+    fn update(&self, state: &mut State) -> Result<()> {
+        let mut topic = None;
+        if !state.has_searched || self.broker.is_topic_open(self.name)? {
+            topic = unless(ErrorKind::NotFound, self.broker.topic(self.name))?;
+            state.has_searched = true;
+        }
+        match (topic, &mut state.loaded) {
+            (None, loaded) => *loaded = None,
+            (Some(topic), Some((id, table))) if *id == topic.id() => table.update()?,
+            (Some(topic), loaded) => *loaded = Some((topic.id(), Table::open(&topic)?)),
+        }
+        Ok(())
+    }
+}
