@@ -1,7 +1,7 @@
 //! Turns the directory of a broker of a cluster, or a backup of one, into that of a lone broker.
 //!
-//! 1. The journals are replayed into the topics and partitions.
-//! 2. Records that the directory lacks are copied from other directories, if there are any.
+//! 1. Each data shard is taken from the directory whose replica of it is furthest ahead.
+//! 2. The journals of these replicas are replayed into the topics and partitions.
 //! 3. The transactions that are open in a partition get their markers.
 //! 4. The committed offsets move from the catalog to their topic.
 //! 5. The directory `~cluster` is removed, by a rename.
@@ -26,9 +26,10 @@ use crate::coordinator::{
 };
 use crate::error::unless;
 use crate::record::{
-    FRAME_LEN, Outcome, Record, Revision, SealedBatch, Timestamp, TopicPartition, place,
+    BatchRef, FRAME_LEN, Outcome, Record, Revision, SealedBatch, Timestamp, TopicPartition, place,
 };
 use crate::storage::log::{OffsetQuery, Purges};
+use crate::storage::shard_map::SHARD_COUNT_MAX;
 use crate::sys::disk::Directory;
 use crate::sys::receipt::Durability;
 use crate::sys::schedule::Maintenance;
@@ -119,7 +120,8 @@ impl Peers for Offline {
     }
 }
 
-/// Detaches `directory`, and takes the records that it lacks from `others`.
+/// Detaches `directory`, and takes the shards that it lacks from `others`, and those that are newer
+/// there.
 pub(super) fn detach(
     directory: Arc<dyn Directory>,
     others: &[Arc<dyn Directory>],
@@ -162,14 +164,32 @@ fn recover(
     own: Arc<dyn Directory>,
     others: &[Arc<dyn Directory>],
 ) -> Result<DetachReport> {
-    let catalog = replay_catalog(broker, &own).map_err(|error| with_advice(error, &*own))?;
+    let mut catalog = replay_catalog(broker, &own).map_err(|error| with_advice(error, &*own))?;
+    let others = others.iter().map(|other| Survivor::open(other, &catalog));
+    let others = others.collect::<Result<Vec<_>>>()?;
+    let mut newer_shards = vec![BTreeSet::new(); others.len()];
+    for shard in 1..=SHARD_COUNT_MAX {
+        let ends = others.iter().map(|other| other.catalog.end_of(shard));
+        if let Some((end, index)) = ends.zip(0..).max()
+            && end > catalog.end_of(shard)
+        {
+            newer_shards[index].insert(shard);
+        }
+    }
+    // If the copying is interrupted, the partitions of these shards are incomplete.
+    for shard in newer_shards.iter().flatten() {
+        if catalog.shards.contains(shard) {
+            catalog.remove_shard(&own, *shard)?;
+        }
+    }
+
     let mut logs = Logs::open(broker, &catalog)?;
     for shard in &catalog.shards {
-        let replayed = logs.replay(&*own, *shard, Origin::Own);
+        let replayed = logs.replay(&*own, *shard);
         replayed.map_err(|error| with_advice(error, &*own))?;
     }
-    for other in others {
-        logs.take_missing_records(other, &catalog)?;
+    for (other, shards) in others.iter().zip(&newer_shards) {
+        logs.take_shards(other, shards)?;
     }
 
     let transactions = catalog.transactions();
@@ -232,7 +252,7 @@ fn recover(
         group_count: catalog.state.is_some().then_some(offsets.groups.len()),
         rewound_offsets,
         lacks_topics: logs.lacks_topics,
-        is_consistent: catalog.is_consistent && others.is_empty(),
+        is_consistent: catalog.is_consistent,
     })
 }
 
@@ -287,13 +307,48 @@ fn replay_catalog(broker: &Broker, cluster: &Arc<dyn Directory>) -> Result<Catal
     })
 }
 
-/// Whose journal is replayed.
-#[derive(Clone, Copy, PartialEq)]
-enum Origin {
-    /// That of the directory that is being detached.
-    Own,
-    /// That of another broker, whose last entries may have been replaced by a later leader.
-    Other,
+/// Another directory of the cluster, which is only read.
+struct Survivor {
+    directory: Arc<dyn Directory>,
+    /// Its directory `~cluster`.
+    cluster: Arc<dyn Directory>,
+    catalog: CatalogCopy,
+}
+
+impl Survivor {
+    /// Fails unless the directory that is being detached, whose catalog is `own`, can take shards
+    /// from this one.
+    fn open(directory: &Arc<dyn Directory>, own: &CatalogCopy) -> Result<Self> {
+        let cluster = cluster_directory(&**directory)?;
+        // Its broker must not run.
+        let _lock = directory.lock()?;
+        let catalog = CatalogCopy::read(&cluster).map_err(|it| with_advice(it, &*cluster))?;
+        let path = directory.path().display();
+        if catalog.cluster != own.cluster {
+            bail!(Conflict, "{path} belongs to another cluster");
+        }
+        if catalog.entry_count() > own.entry_count() {
+            let is_known = |id| {
+                own.state
+                    .iter()
+                    .any(|it| it.catalog.topics.contains_key(id))
+            };
+            let mut topics = catalog.state.iter().flat_map(|it| &it.catalog.topics);
+            if let Some((_, topic)) = topics.find(|(id, _)| !is_known(*id)) {
+                bail!(
+                    Conflict,
+                    "{path} is newer, and has the topic {}, which would be lost: detach that \
+                     directory, and name this one among the others",
+                    topic.name
+                );
+            }
+        }
+        Ok(Self {
+            directory: directory.clone(),
+            cluster,
+            catalog,
+        })
+    }
 }
 
 /// The partitions of the directory that is being detached.
@@ -362,7 +417,7 @@ impl<'a> Logs<'a> {
     }
 
     /// Stores the records that the journal of a shard has. A backup has no journals.
-    fn replay(&mut self, cluster: &dyn Directory, shard: u32, origin: Origin) -> Result<()> {
+    fn replay(&mut self, cluster: &dyn Directory, shard: u32) -> Result<()> {
         let mut has_skipped = false;
         let mut effect = |command: &Command, offset, epoch| match command {
             Command::Append {
@@ -375,9 +430,6 @@ impl<'a> Logs<'a> {
                     has_skipped = true;
                     return Ok(());
                 };
-                if origin == Origin::Other && offset < log.log_end_offset() {
-                    return Ok(());
-                }
                 let mut framed = [&[0; FRAME_LEN], &batch[..]].concat();
                 place(&mut framed, offset, epoch);
                 log.append(&mut framed, None)
@@ -403,35 +455,12 @@ impl<'a> Logs<'a> {
         Ok(())
     }
 
-    /// Copies the records that `other` has and this directory lacks. So each partition ends where
-    /// its longest replica ends, in whatever order the directories are named.
-    fn take_missing_records(
-        &mut self,
-        other: &Arc<dyn Directory>,
-        own: &CatalogCopy,
-    ) -> Result<()> {
-        let cluster = cluster_directory(&**other)?;
-        // Its broker must not run.
-        let _lock = other.lock()?;
-        let catalog = CatalogCopy::read(&cluster).map_err(|it| with_advice(it, &*cluster))?;
-        let path = other.path().display();
-        if catalog.cluster != own.cluster {
-            bail!(Conflict, "{path} belongs to another cluster");
-        }
-        if catalog.entry_count() > self.catalog_len {
-            let mut topics = catalog.state.iter().flat_map(|it| &it.catalog.topics);
-            if let Some((_, topic)) = topics.find(|(id, _)| !self.topics.contains_key(id)) {
-                bail!(
-                    Conflict,
-                    "{path} is newer, and has the topic {}, which would be lost: detach that \
-                     directory, and name this one among the others",
-                    topic.name
-                );
-            }
-        }
-        self.merge_purges(catalog.purges.clone());
+    /// Replaces the partitions of `shards` by those of another directory.
+    fn take_shards(&mut self, other: &Survivor, shards: &BTreeSet<u32>) -> Result<()> {
+        let _lock = other.directory.lock()?;
+        self.merge_purges(other.catalog.purges.clone());
         let options = BrokerOptions::new().maintenance(Maintenance::Manual);
-        let source = options.open_read_only_in(other.clone())?;
+        let source = options.open_read_only_in(other.directory.clone())?;
         for topic in self.topics.values() {
             let found = unless(ErrorKind::NotFound, source.topic(topic.name()))?;
             let Some(found) = found.filter(|found| found.id() == topic.id()) else {
@@ -440,22 +469,16 @@ impl<'a> Logs<'a> {
             // It may have later partitions there, which are spread over more shards.
             topic.extend_shards(&found.definition().shards);
             for number in 0..found.partition_count() {
-                if !catalog.shards.contains(&found.shard_of(number)) {
-                    continue;
+                if shards.contains(&found.shard_of(number)) {
+                    self.find(topic.id(), number)?;
+                    copy_log(&ReplicaLog(found.log(number)?), topic, number)?;
+                    self.copied.insert((topic.id(), number));
                 }
-                let from = ReplicaLog(found.log(number)?);
-                match self.find(topic.id(), number)? {
-                    Some(log) if self.has_replica(topic, number) => {
-                        extend_log(&from, &log, topic, number)?;
-                    }
-                    _ => replace_log(&from, topic, number)?,
-                }
-                self.copied.insert((topic.id(), number));
             }
         }
-        for shard in &catalog.shards {
-            let replayed = self.replay(&*cluster, *shard, Origin::Other);
-            replayed.map_err(|error| with_advice(error, &*cluster))?;
+        for shard in shards {
+            let replayed = self.replay(&*other.cluster, *shard);
+            replayed.map_err(|error| with_advice(error, &*other.cluster))?;
         }
         Ok(())
     }
@@ -561,49 +584,24 @@ impl<'a> Logs<'a> {
     }
 }
 
-/// Appends the records that `source` has after the end of `log`, which is a partition of `topic`.
-fn extend_log(source: &ReplicaLog, log: &ReplicaLog, topic: &Topic, number: u32) -> Result<()> {
-    let end = log.log_end_offset();
-    if source.log_end_offset() <= end {
-        return Ok(());
-    }
-    // The last records here may be from a journal, and a later leader may have replaced them.
-    let last = |log: &ReplicaLog| {
-        end.checked_sub(1)
-            .map_or(Ok(None), |it| log.batch_summary(it))
-    };
-    let has_diverged = last(source)?.zip(last(log)?).is_some_and(|(theirs, ours)| {
-        !theirs.matches(&ours) || theirs.count > 0 && theirs.offsets.end > end
-    });
-    if has_diverged || source.log_start_offset() > end {
-        return replace_log(source, topic, number);
-    }
-    copy_records(source, log)
-}
-
 /// Replaces a partition of `topic` by a copy of `source`.
-fn replace_log(source: &ReplicaLog, topic: &Topic, number: u32) -> Result<()> {
+fn copy_log(source: &ReplicaLog, topic: &Topic, number: u32) -> Result<()> {
     let start = source.log_start_offset();
+    let mut copied = read_records(source, start)?;
     // The log may start within its first batch.
-    let first = source.batch_summary(start)?;
-    topic.renew_log(number, first.map_or(start, |batch| batch.offsets.start))?;
-    copy_records(source, &ReplicaLog(topic.log(number)?))
-}
-
-/// Copies the records of `source` from the end of `log` on, and deletes what `source` has deleted.
-fn copy_records(source: &ReplicaLog, log: &ReplicaLog) -> Result<()> {
-    loop {
-        let copied = read_records(source, log.log_end_offset())?;
-        log.0.advance_time(copied.time);
-        if copied.batches.is_empty() {
-            break;
-        }
+    let first = copied.batches.first();
+    let first = first.and_then(|(_, batch)| BatchRef::verify(batch));
+    topic.renew_log(number, first.map_or(start, |batch| batch.base_offset()))?;
+    let log = ReplicaLog(topic.log(number)?);
+    log.0.advance_time(copied.time);
+    while !copied.batches.is_empty() {
         for (time, batch) in &copied.batches {
             log.append(&mut [&[0; FRAME_LEN], &batch[..]].concat(), Some(*time))?;
         }
+        copied = read_records(source, log.log_end_offset())?;
     }
-    if log.log_start_offset() < source.log_start_offset() {
-        log.delete_records(source.log_start_offset())?;
+    if log.log_start_offset() < start {
+        log.delete_records(start)?;
     }
     Ok(())
 }

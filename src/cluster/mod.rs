@@ -550,7 +550,7 @@ impl Cluster {
         Self::detach_with(path, std::iter::empty::<&Path>())
     }
 
-    /// Like [`detach`](Self::detach), and copies the records that it lacks from `others`.
+    /// Like [`detach`](Self::detach), and takes missing and newer shards from `others`.
     ///
     /// With more than three brokers, no single one has all records. The others are directories or
     /// backups of stopped brokers of the same cluster. They are only read, and their order does not

@@ -40,7 +40,7 @@ impl BatchSummary {
     }
 
     /// Whether both can stem from the same append. Each replica compacts at its own pace.
-    pub(crate) fn matches(&self, other: &Self) -> bool {
+    fn matches(&self, other: &Self) -> bool {
         if self.count == 0 || other.count == 0 {
             // Compaction merges empty batches, so nothing of the original header is left.
             return true;

@@ -80,6 +80,28 @@ impl StoredReplica {
         }))
     }
 
+    /// Where the journal ends.
+    fn end(&self) -> Result<JournalEnd> {
+        let mut last = self.checkpoint.applied;
+        let offset = self.journal.log_end_offset().saturating_sub(1);
+        let reader = self
+            .journal
+            .read(offset.max(self.journal.log_start_offset()));
+        // A running broker may have purged the entry meanwhile.
+        let records = reader.level(Durability::Written).next().transpose();
+        for record in unless(ErrorKind::OutOfRange, records)?
+            .iter()
+            .flatten()
+            .flatten()
+        {
+            last = last.max(Some(decode_entry(record.value())?.log_id));
+        }
+        Ok(last.map_or_else(JournalEnd::default, |last| JournalEnd {
+            term: last.committed_leader_id().term,
+            index: last.index,
+        }))
+    }
+
     /// The state at the checkpoint.
     pub(crate) fn checkpoint_state(&self) -> Result<State> {
         if self.checkpoint.state.is_empty() {
@@ -121,6 +143,14 @@ impl StoredReplica {
     }
 }
 
+/// The last entry of a replica. As in Raft's elections, the replica with the greater one has all
+/// that was committed in the other.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct JournalEnd {
+    term: u64,
+    index: u64,
+}
+
 /// What a directory knows of its cluster at one moment. A backup has this in place of the replicas.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CatalogCopy {
@@ -129,6 +159,9 @@ pub(crate) struct CatalogCopy {
     pub(super) state: Option<State>,
     /// The data shards whose partitions the directory has.
     pub(crate) shards: BTreeSet<u32>,
+    /// By data shard. Backups of earlier versions lack this, and count as older than all others.
+    #[serde(default)]
+    ends: BTreeMap<u32, JournalEnd>,
     /// Whether this is a backup in which the shards and the catalog were made to fit together.
     pub(super) is_consistent: bool,
     /// In a backup: the purges of tombstones that the shards have allowed. Committed offsets refer
@@ -149,7 +182,7 @@ impl CatalogCopy {
 
     /// Like [`CatalogCopy::read`]. `effect` gets the commands in the journal of the catalog.
     pub(super) fn read_with(directory: &Arc<dyn Directory>, effect: Effect<'_>) -> Result<Self> {
-        if directory.names()?.iter().any(|name| name == CATALOG_COPY) {
+        if is_backup(&**directory)? {
             let copy = AtomicFile::<Self>::open(directory.clone())?.get();
             ensure_level(copy.state.as_ref().map_or(0, |it| it.catalog.level), LEVEL)?;
             return Ok(copy);
@@ -167,12 +200,36 @@ impl CatalogCopy {
                     copy.state = Some(replica.replay(effect)?);
                 } else {
                     copy.shards.insert(shard);
+                    copy.ends.insert(shard, replica.end()?);
                 }
                 Ok(())
             };
             read().map_err(|error: crate::Error| error.attach(InShard(shard)))?;
         }
         Ok(copy)
+    }
+
+    /// `None` if the directory has no replica of the shard.
+    pub(super) fn end_of(&self, shard: u32) -> Option<JournalEnd> {
+        let end = self.ends.get(&shard).copied().unwrap_or_default();
+        self.shards.contains(&shard).then_some(end)
+    }
+
+    /// Removes a replica from this and from its `directory`. The files of its partitions stay.
+    pub(super) fn remove_shard(
+        &mut self,
+        directory: &Arc<dyn Directory>,
+        shard: u32,
+    ) -> Result<()> {
+        self.shards.remove(&shard);
+        self.is_consistent = false;
+        if is_backup(&**directory)? {
+            return AtomicFile::<Self>::open(directory.clone())?
+                .update(|copy| *copy = self.clone());
+        }
+        // The rename is atomic, and the rest of the directory is removed later.
+        directory.rename(&shard.to_string(), &format!("{shard}-removed"))?;
+        directory.sync()
     }
 
     /// How many entries of the catalog's journal this has seen.
@@ -222,6 +279,11 @@ impl CatalogCopy {
         self.is_consistent |= has_waited && self.state.as_ref().is_some_and(has_all);
         AtomicFile::<Self>::open(directory)?.update(|copy| *copy = self)
     }
+}
+
+/// Whether the directory `~cluster` is that of a backup.
+fn is_backup(directory: &dyn Directory) -> Result<bool> {
+    Ok(directory.names()?.iter().any(|name| name == CATALOG_COPY))
 }
 
 /// Marks an error with the shard whose files have caused it.

@@ -333,7 +333,8 @@ fn shards_that_a_directory_lacks_are_reported_or_taken_from_another_one() -> Res
     assert_filled(&Broker::options().open_in(disk.root())?)
 }
 
-/// Three backups of one broker: before there is a topic, with `orders`, and with three more records.
+/// Three backups of one broker: before there is a topic, with `orders`, and after each partition
+/// has got a record and lost its first two.
 fn backups_of_three_ages() -> Result<[SimDisk; 3]> {
     let (_network, servers) = three();
     let broker = &servers[0].broker;
@@ -344,13 +345,14 @@ fn backups_of_three_ages() -> Result<[SimDisk; 3]> {
     for number in 0..3 {
         let log = broker.topic("orders")?.partition(number)?;
         log.append([Record::new("later")]).wait()?;
+        log.delete_records(2)?;
     }
     broker.backup_in(backups[2].root())?;
     Ok(backups)
 }
 
 #[test]
-fn each_partition_is_taken_from_the_directory_that_has_most_of_it() -> Result<()> {
+fn each_shard_is_taken_from_the_directory_that_is_furthest_ahead() -> Result<()> {
     let [empty, old, new] = backups_of_three_ages()?;
     for others in [[&empty, &old, &new], [&new, &old, &empty]] {
         let disk = old.after_power_cut();
@@ -358,7 +360,7 @@ fn each_partition_is_taken_from_the_directory_that_has_most_of_it() -> Result<()
         let ends = report.partitions.iter().map(|it| it.log_end_offset);
         assert_eq!(Vec::from_iter(ends), [11, 11, 11]);
         let broker = Broker::options().open_in(disk.root())?;
-        assert_eq!(values(&broker, "orders").len(), 33);
+        assert_eq!(broker.topic("orders")?.partition(0)?.log_start_offset(), 2);
     }
     Ok(())
 }

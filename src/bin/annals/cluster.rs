@@ -93,7 +93,7 @@ Use this when most brokers are lost for good, to restore a backup, or to go back
 The directory keeps its records and the offsets of the groups, and the command says what may be
 missing. The directory cannot return to its cluster, but it can found a new one.")]
     Detach {
-        /// Take the records that the directory lacks from this stopped broker or backup of the
+        /// Take the partitions that are missing or older here from this stopped broker or backup of the
         /// same cluster. Can be repeated.
         #[arg(long, value_name = "DIR")]
         with: Vec<PathBuf>,
