@@ -55,6 +55,8 @@ pub(super) struct Assigned {
     pub(super) must_commit: bool,
     /// The log was truncated here, before `position`, after the group had committed that position.
     pub(super) truncated_at: Option<u64>,
+    /// How often the log had been truncated at the last seek.
+    pub(super) truncations: u64,
     /// The query for where to begin, while only the leader can tell and has not responded.
     lookup: Option<(Partition, Receipt<Offsets>)>,
     /// Reads `log`, and goes on behind `rest`.
@@ -290,6 +292,7 @@ impl Assigned {
         self.truncated_at = None;
         self.progress = Progress::at(position);
         reader.set_truncations(all.truncations);
+        self.truncations = all.truncations;
         (self.position, self.rest, self.is_idle) = (position, Records::default(), false);
         self.read_ahead_len = 0;
         Ok(())

@@ -639,12 +639,14 @@ impl Consumer {
         if !matches!(start, StartAt::Offset(_)) {
             Partition::ask_leaders(&assigned.log)?;
         }
-        let settled = assigned.progress.settled();
+        let (settled, truncations) = (assigned.progress.settled(), assigned.truncations);
         if !self.seek_within_transactions(index, start)? {
             return Ok(());
         }
         let assigned = &mut self.partitions[index];
-        if self.options.is_transactional() && settled <= assigned.position {
+        // After a truncation, other records may have the offsets of those that have failed.
+        let has_same_records = truncations == assigned.truncations;
+        if self.options.is_transactional() && settled <= assigned.position && has_same_records {
             assigned.unfinished.seek_ahead_of(settled);
         } else {
             assigned.unfinished = Default::default();

@@ -240,8 +240,7 @@ impl Link {
 
 impl Watcher for Link {
     fn has_records_without_positions(&self) -> bool {
-        let state = self.lock();
-        state.may_hold_records && !state.is_in_transaction
+        self.lock().may_hold_records
     }
 }
 
@@ -660,12 +659,14 @@ impl Inputs {
         if self.report == Report::Later {
             return Ok(());
         }
-        if self.aborts.as_ref().is_some_and(|it| it.lacks_positions()) {
+        // A transaction with positions of one consumer need not have results of the others.
+        let aborts = self.aborts.as_ref().filter(|_| self.consumers.is_empty());
+        if aborts.is_some_and(|it| it.lacks_positions()) {
             bail!(
                 Conflict,
                 "the transaction is aborted, because a consumer of its producer has returned \
-                 records, and would return them again after a restart: send the positions of that \
-                 consumer, or use another producer for records that are not its results"
+                 records, and would return them again after a restart: send the positions with \
+                 the results, and use another producer for records that are not its results"
             );
         }
         if self.consumers.iter().any(has_moved) {

@@ -1305,3 +1305,45 @@ fn a_record_with_a_dead_letter_does_not_come_again_after_a_seek() -> Result<()> 
     assert_eq!([*deliveries[0], *deliveries[1]], [0, 2]);
     Ok(())
 }
+
+#[test]
+fn a_dead_letter_does_not_hide_the_record_that_replaces_it() -> Result<()> {
+    let copier = Copier::new(Broker::options().open_in_memory()?, 1, 1)?;
+    let failed = copier.broker.create_topic("failed", TopicOptions::new())?;
+    let producer = copier.producer()?;
+    let stream = copier.member().transactional(&producer);
+    let mut stream = stream
+        .events(&copier.source.typed::<u64>())?
+        .dead_letters(&failed);
+    stream.iter().next().unwrap()?.reject("bad");
+    while failed.partition(0)?.durable_offset() == 0 {
+        assert!(stream.poll(NOW)?.is_none());
+    }
+
+    copier.source.partition(0)?.truncate(0)?;
+    append(&copier.source, 0, [7, 8]);
+    stream.seek(("t", 0), 0)?;
+    assert_eq!(*stream.iter().next().unwrap()?, 7);
+    Ok(())
+}
+
+#[test]
+fn each_consumer_of_a_producer_can_have_its_own_transaction() -> Result<()> {
+    let copier = Copier::new(manual(), 2, 2)?;
+    let mut producer = copier.producer()?;
+    let mut inputs = Vec::new();
+    for partition in 0..2 {
+        let options = copier
+            .broker
+            .consumer()
+            .group("g")
+            .assign([("t", partition)]);
+        let mut consumer = options.transactional(&producer).build()?;
+        inputs.push((consumer.poll_now()?, consumer));
+    }
+    for (records, consumer) in &inputs {
+        copier.copy(&mut producer, consumer, records)?;
+    }
+    assert_eq!(copier.copied(), [0, 1, 2, 3]);
+    Ok(())
+}
