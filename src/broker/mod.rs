@@ -66,7 +66,7 @@ use crate::sys::receipt::Receipt;
 use crate::broker::topic::name::NewNames;
 use crate::broker::topic::{PartitionSource, Removal, Topic, UNNAMED, check_name, deletion};
 use crate::broker::topology::Topology;
-use crate::sys::schedule::{self, Maintenance, Schedule, Work};
+use crate::sys::schedule::{self, Alarm, Maintenance, Schedule, Work};
 use crate::sys::wait::Watermark;
 use crate::{Cause, Error, ErrorKind, Result};
 use backend::Local;
@@ -469,8 +469,8 @@ struct Inner {
     /// The creation of a topic has failed, but its directory may exist without being synced. So the
     /// broker's directory is synced before a topic is opened.
     has_unsure_topic: AtomicBool,
-    /// A topic could not be read for a group. The schedule has an entry to try it again.
-    is_retry_due: AtomicBool,
+    /// Set if a topic could not be read for a group, to try it again.
+    retry: Mutex<Alarm>,
     groups: Arc<Groups>,
     sweep: Arc<Sweep>,
     transactions: Arc<LocalTransactions>,
@@ -512,7 +512,7 @@ impl Inner {
             topics_left: AtomicUsize::new(0),
             new_names: NewNames::default(),
             has_unsure_topic: AtomicBool::new(false),
-            is_retry_due: AtomicBool::new(false),
+            retry: Mutex::default(),
             closed: Watermark::default(),
         })
     }
@@ -521,10 +521,12 @@ impl Inner {
 /// Lets the groups look for their topics again.
 impl Work for Inner {
     fn run(self: Arc<Self>) {
-        self.is_retry_due.store(false, Relaxed);
+        self.retry
+            .lock()
+            .clear_if_due(self.shared.timer.clock.now());
         let broker = Broker { inner: self };
         broker.update_groups();
-        if !broker.inner.is_retry_due.load(Relaxed) {
+        if broker.inner.retry.lock().due().is_none() {
             broker.monitor().succeeded(Activity::Open);
         }
     }
@@ -1515,10 +1517,8 @@ impl Broker {
             Err(error) if error.is_permanent() => self.monitor().failed_once(Activity::Open, error),
             Err(error) => {
                 self.monitor().failed(Activity::Open, error);
-                if !self.inner.is_retry_due.swap(true, Relaxed) {
-                    self.upkeep()
-                        .add(Duration::from_secs(1), Arc::downgrade(&self.inner));
-                }
+                let mut retry = self.inner.retry.lock();
+                retry.set_after(self.upkeep(), Duration::from_secs(1), &self.inner);
             }
         }
         topic.ok()?.map(|topic| TopicFacts {

@@ -10,15 +10,14 @@
 )]
 
 use crate::coordinator;
-use crate::sys::receipt::{FirstError, Pending, Stored};
+use crate::sys::receipt::{FirstError, Pending, Promise, Receipt, Stored};
 
-use crate::sys::wait::Watermark;
 use crate::{Error, Result};
 #[cfg(feature = "cluster")]
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::Waker;
 
 /// The shard that keeps topics, groups and the placement. All brokers have a replica of it.
@@ -171,8 +170,7 @@ pub(crate) trait Done: Send + Sync {
 pub(crate) struct Waiting {
     partition: u32,
     first_error: FirstError,
-    result: OnceLock<Result<Range<u64>>>,
-    has_result: Watermark,
+    result: Promise<Range<u64>>,
 }
 
 impl Waiting {
@@ -185,17 +183,13 @@ impl Waiting {
         })
     }
 
-    /// The outcome of the command. If it is not known yet, `waker` is called later. Without a
-    /// waker, this blocks.
-    fn result(&self, waker: Option<&Waker>) -> Result<Option<Range<u64>>> {
-        if !self.has_result.wait(1, waker) {
-            return Ok(None);
+    /// The receipt for the command that `submit` sends.
+    pub(crate) fn receipt(submit: impl FnOnce(Arc<dyn Done>) -> Result<()>) -> Receipt<()> {
+        let waiting = Arc::<Self>::default();
+        match submit(waiting.clone()) {
+            Ok(()) => Receipt::pending(waiting, 0),
+            Err(error) => Receipt::done(Err(error)),
         }
-        self.result
-            .get()
-            .expect("it is set first")
-            .clone()
-            .map(Some)
     }
 }
 
@@ -208,8 +202,7 @@ impl Done for Waiting {
     }
 
     fn done(&self, result: Result<Range<u64>>) {
-        let _ = self.result.set(result);
-        self.has_result.increment();
+        self.result.set(result);
     }
 }
 
@@ -220,14 +213,14 @@ impl Pending<Stored> for Waiting {
             offset: range.start,
             next_offset: range.end,
         };
-        Ok(self.result(waker)?.map(stored))
+        Ok(self.result.finish(0, waker)?.map(stored))
     }
 }
 
 /// For commands that have no offsets.
 impl Pending<()> for Waiting {
     fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<()>> {
-        Ok(self.result(waker)?.map(drop))
+        Ok(self.result.finish(0, waker)?.map(drop))
     }
 }
 

@@ -32,7 +32,7 @@ use crate::record::{Marker, Outcome, SealedBatch, TopicPartition};
 use crate::storage::log::OffsetQuery;
 use crate::sys::health::Activity;
 use crate::sys::receipt::{Durability, Receipt};
-use crate::sys::schedule::Work;
+use crate::sys::schedule::{Alarm, Work};
 use crate::sys::wait::block_on;
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
@@ -66,8 +66,7 @@ pub(super) struct LocalTransactions {
 #[derive(Default)]
 struct Timers {
     deadlines: TransactionTimers,
-    /// The schedule has an entry for this time.
-    planned: Option<Duration>,
+    alarm: Alarm,
     /// The last run has failed, so the broker's health shows a fault.
     has_failed: bool,
 }
@@ -81,13 +80,6 @@ impl LocalTransactions {
             timers: Mutex::default(),
             reserve: Reserve::default(),
         })
-    }
-
-    fn plan(self: &Arc<Self>, broker: &Broker, timers: &mut Timers, due: Duration) {
-        if timers.planned.is_none_or(|planned| due < planned) {
-            timers.planned = Some(due);
-            broker.upkeep().add_at(due, Arc::downgrade(self));
-        }
     }
 
     /// Ends the transactions that are overdue or hanging.
@@ -114,7 +106,7 @@ impl Work for LocalTransactions {
             return;
         }
         let now = broker.clock().now();
-        self.timers.lock().planned.take_if(|due| *due <= now);
+        self.timers.lock().alarm.clear_if_due(now);
         let result = self.maintain(&broker, now);
         let mut timers = self.timers.lock();
         let had_failed = std::mem::replace(&mut timers.has_failed, result.is_err());
@@ -125,7 +117,7 @@ impl Work for LocalTransactions {
             }
             Err(_) => now + RETRY_DELAY,
         };
-        self.plan(&broker, &mut timers, next);
+        timers.alarm.set(broker.upkeep(), next, &self);
         drop(timers);
         if had_failed || result.is_err() {
             broker.monitor().observe(Activity::Commit, &result);
@@ -444,7 +436,7 @@ impl Broker {
             }
         });
         if let Some(next) = timers.deadlines.next_deadline() {
-            local.plan(self, &mut timers, next);
+            timers.alarm.set(self.upkeep(), next, local);
         }
     }
 

@@ -157,7 +157,7 @@ impl Handle {
 
     /// Submits a command, and blocks until this broker has applied it.
     fn apply(&self, command: Command) -> Result<()> {
-        receipt_of(|done| self.submit(command, done)).wait()
+        Waiting::receipt(|done| self.submit(command, done)).wait()
     }
 }
 
@@ -167,15 +167,6 @@ impl Replication for Handle {
             .context
             .proposals(CATALOG)
             .submit(command, done)
-    }
-}
-
-/// The receipt for the command that `submit` sends.
-fn receipt_of(submit: impl FnOnce(Arc<dyn Done>) -> Result<()>) -> Receipt<()> {
-    let waiting = Arc::<Waiting>::default();
-    match submit(waiting.clone()) {
-        Ok(()) => Receipt::pending(waiting, 0),
-        Err(error) => Receipt::done(Err(error)),
     }
 }
 
@@ -264,7 +255,7 @@ impl Backend for Handle {
         let barriers = barriers.chain([(CATALOG, coordinator::Command::Barrier.into())]);
         let receipts: Vec<_> = barriers
             .map(|(shard, command)| {
-                receipt_of(|done| node.context.proposals(shard).submit(command, done))
+                Waiting::receipt(|done| node.context.proposals(shard).submit(command, done))
             })
             .collect();
         drop(node);
@@ -316,7 +307,7 @@ impl Backend for Handle {
 
     #[cfg(feature = "kafka")]
     fn advertise(&self, address: Option<String>) -> Receipt<()> {
-        receipt_of(|done| {
+        Waiting::receipt(|done| {
             let broker = node(&self.node)?.context.options.member.number;
             self.submit(Command::Advertise { broker, address }, done)
         })
@@ -436,7 +427,7 @@ impl Route for ShardRoute {
             partition: self.partition,
             before,
         };
-        receipt_of(|done| self.submit(command, done))
+        Waiting::receipt(|done| self.submit(command, done))
     }
 
     fn replica(&self) -> Result<Option<Arc<Log>>> {

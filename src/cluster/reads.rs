@@ -18,7 +18,7 @@ use crate::cluster::status::Statuses;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{Types, on_disk};
 use crate::storage::log::{FetchLimits, Log, LogReader, OffsetQuery, Offsets};
-use crate::sys::receipt::{Pending, Receipt};
+use crate::sys::receipt::{Pending, Promise, Receipt};
 
 use crate::sys::wait::Watermark;
 use crate::{Error, ErrorKind, Result};
@@ -26,7 +26,7 @@ use openraft::async_runtime::Select2;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
@@ -59,24 +59,21 @@ struct Read {
 }
 
 #[derive(Default)]
-struct Response {
-    result: OnceLock<Result<ReadResponse>>,
-    /// 1 when there is a result.
-    has_result: Watermark,
-}
+struct Response(Promise<ReadResponse>);
 
 impl Drop for Read {
     fn drop(&mut self) {
-        let left = || Err(error!(Closed, "the broker has left its cluster"));
-        self.response.result.get_or_init(left);
-        self.response.has_result.increment();
+        if self.response.0.get().is_none() {
+            self.response
+                .0
+                .set(Err(error!(Closed, "the broker has left its cluster")));
+        }
     }
 }
 
 impl<T: for<'a> From<&'a ReadResponse>> Pending<T> for Response {
     fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<T>> {
-        self.has_result.wait(1, waker);
-        let result = self.result.get().map(Result::as_ref).transpose();
+        let result = self.0.wait(waker).map(Result::as_ref).transpose();
         Ok(result.map_err(Error::clone)?.map(T::from))
     }
 }
@@ -138,7 +135,7 @@ impl Reads {
             let (read, reads) = (self.arrived.wait_for(next).await, self.clone());
             self.context.spawn(async move {
                 let result = reads.send(&read).await;
-                read.response.result.get_or_init(|| result);
+                read.response.0.set(result);
             });
         }
     }

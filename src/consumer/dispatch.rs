@@ -10,6 +10,7 @@ use super::assigned::{Assigned, Sleeper};
 use super::delivery::{Claim, Failure, Lease, Outcomes};
 use super::unfinished::{Failed, Load, Step, Unfinished};
 use crate::record::{Chunk, RecordRef, TopicPartition};
+use crate::sys::schedule::Alarm;
 use crate::{Durability, Error, ErrorKind, Producer, Result, Topic};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -71,8 +72,8 @@ pub(super) struct Queue {
     sleeper: Arc<Sleeper>,
     is_transactional: bool,
     phase: Phase,
-    /// The timer wakes the consumer at this time, or has done so.
-    alarm: Duration,
+    /// Wakes the consumer for the next round.
+    alarm: Alarm,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -108,7 +109,7 @@ impl Dispatcher {
             sleeper: consumer.sleeper.clone(),
             is_transactional: consumer.options.is_transactional(),
             phase: Phase::Running,
-            alarm: Duration::ZERO,
+            alarm: Alarm::default(),
         };
         Ok(Self { consumer, queue })
     }
@@ -503,11 +504,8 @@ impl Queue {
         let due = retries
             .filter_map(|assigned| assigned.unfinished.next_due())
             .fold(now + tick.clamp(TICK.start, TICK.end), Duration::min);
-        if self.alarm <= now || due < self.alarm {
-            self.alarm = due;
-            let timer = options.broker.timer();
-            timer.add_at(due, Arc::downgrade(&self.sleeper));
-        }
+        self.alarm.clear_if_due(now);
+        self.alarm.set(options.broker.timer(), due, &self.sleeper);
     }
 }
 

@@ -23,6 +23,7 @@ use crate::broker::{GroupBackend, Membership};
 use crate::coordinator::{CommittedOffset, Ownership};
 use crate::record::{Records, TopicPartition};
 use crate::sys::receipt::Receipt;
+use crate::sys::schedule::Alarm;
 use crate::sys::wait::{Budget, sleep_until};
 use crate::{ErrorKind, Result};
 use assigned::{Assigned, Signal, Sleeper};
@@ -92,8 +93,8 @@ pub struct Consumer {
     /// The offsets of the group had expired when this consumer was built.
     found_expired: bool,
 
-    /// The timer wakes this consumer at this time, or has done so.
-    alarm: Duration,
+    /// Wakes the consumer for an automatic commit.
+    alarm: Alarm,
     budget: Budget,
 }
 
@@ -208,14 +209,12 @@ impl Consumer {
                     && assigned.can_commit()
                     && self.commits.automatic_offset(assigned).is_some()
             };
-            if self.alarm < self.next_auto_commit && self.partitions.iter().any(is_due) {
+            let due = self.next_auto_commit;
+            if self.alarm.due() != Some(due) && self.partitions.iter().any(is_due) {
                 // An automatic commit that falls due must not wait for the next record.
-                self.alarm = self.next_auto_commit;
                 let timer = self.options.broker.timer();
-                timer.add(
-                    self.alarm.saturating_sub(timer.clock.now()),
-                    Arc::downgrade(&self.sleeper),
-                );
+                self.alarm.clear_if_due(timer.clock.now());
+                self.alarm.set(timer, due, &self.sleeper);
             }
             self.member.iter().for_each(|member| member.wait());
             if self.sleeper.waker.lock().is_some() {

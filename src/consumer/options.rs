@@ -4,9 +4,8 @@ use super::Consumer;
 use super::assigned::{Assigned, Signal, Sleeper};
 use super::end::Ends;
 use super::rewind::Link;
-use crate::broker::Aborts;
-use crate::broker::Broker;
 use crate::broker::group::{Assignor, MemberOptions};
+use crate::broker::{Aborts, Broker};
 use crate::coordinator;
 use crate::error::unless;
 use crate::record::{Isolation, Timestamp, TopicPartition};
@@ -697,7 +696,7 @@ impl ConsumerOptions {
             commits: Default::default(),
             found_expired,
 
-            alarm: Duration::ZERO,
+            alarm: Default::default(),
             budget: Default::default(),
         };
         let count = consumer.options.assigned.len();

@@ -11,16 +11,16 @@ use crate::broker::replication::Done;
 use crate::broker::topic::Topic;
 use crate::broker::typed::TypedTopic;
 use crate::record::{AsRecord, Batch, Compression, Record};
-use crate::sys::receipt::{Appended, Durability, FlushError, Pending, Receipt, Stored};
-use crate::sys::schedule::{Maintenance, Work};
-use crate::sys::wait::{Watermark, sleep_until};
+use crate::sys::receipt::{Appended, Durability, FlushError, Pending, Promise, Receipt, Stored};
+use crate::sys::schedule::{Alarm, Maintenance, Work};
+use crate::sys::wait::sleep_until;
 use crate::{Error, Result};
 use fastrand::Rng;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
-use std::sync::{Arc, Once, OnceLock, Weak};
+use std::sync::{Arc, Once, Weak};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
@@ -657,7 +657,7 @@ impl Pending<()> for Flush {
             }
             if !last_batch
                 .as_ref()
-                .is_none_or(|batch| batch.has_result.wait(1, waker))
+                .is_none_or(|batch| batch.result.wait(waker).is_some())
             {
                 return Ok(None);
             }
@@ -719,8 +719,8 @@ struct State {
     share: usize,
     /// The receipts of the batch share this. `None`: the batch is empty.
     sent: Option<Arc<SentBatch>>,
-    /// The timer has an entry that will append whichever batch is open at that time.
-    is_scheduled: bool,
+    /// Appends whichever batch is open at its time.
+    linger: Alarm,
     /// The last batch that was sent to the leader, until its outcome is known.
     in_flight: Option<Arc<SentBatch>>,
     /// The partition's count of truncations as of the last report. A flush reports later ones.
@@ -746,9 +746,7 @@ impl State {
 struct SentBatch {
     open: Arc<OpenBatch>,
     /// Where the batch was stored, once it is in the log.
-    result: OnceLock<Result<Appended>>,
-    /// 1 when there is a result.
-    has_result: Watermark,
+    result: Promise<Appended>,
     /// Hands the batch to the background thread if it has to wait for the disk.
     schedule: Once,
 }
@@ -902,17 +900,13 @@ impl OpenBatch {
     }
 
     fn begin(self: &Arc<Self>, state: &mut State, lingers: bool) -> Arc<SentBatch> {
-        if lingers && !state.is_scheduled {
-            state.is_scheduled = true;
-            self.options
-                .broker
-                .timer()
-                .add(self.options.linger, Arc::downgrade(self));
+        if lingers && state.linger.due().is_none() {
+            let ProducerOptions { broker, linger, .. } = &self.options;
+            state.linger.set_after(broker.timer(), *linger, self);
         }
         let sent = SentBatch {
             open: self.clone(),
-            result: OnceLock::new(),
-            has_result: Watermark::default(),
+            result: Promise::default(),
             schedule: Once::new(),
         };
         self.log.open_batch();
@@ -1005,7 +999,7 @@ impl OpenBatch {
         }
         drop(state);
         self.log.wake_readers();
-        sent.set_result(result);
+        sent.result.set(result);
     }
 
     /// Waits until the open batch, which is full, is in the log.
@@ -1020,11 +1014,7 @@ impl OpenBatch {
         }
         let block_max = self.options.block_max;
         let left = block_max.saturating_sub(blocked_since.elapsed());
-        if sleep_until(Some(left), |waker| {
-            sent.has_result.reached(1, waker).then_some(())
-        })
-        .is_none()
-        {
+        if sleep_until(Some(left), |waker| sent.result.wait(Some(waker)).map(drop)).is_none() {
             bail!(
                 BufferFull,
                 "the disk is behind, and {block_max:?} were not enough to catch up: see `block_max`"
@@ -1040,7 +1030,7 @@ impl Work for OpenBatch {
         // The batch that scheduled this call may have been appended when it was full. Then the next
         // batch is appended early, which does no harm.
         let mut state = self.state.lock();
-        state.is_scheduled = false;
+        state.linger.clear_if_due(self.options.broker.clock().now());
         self.append_soon(state);
     }
 
@@ -1062,13 +1052,6 @@ impl Work for SentBatch {
     }
 }
 
-impl SentBatch {
-    fn set_result(&self, result: Result<Appended>) {
-        let _ = self.result.set(result);
-        self.has_result.increment();
-    }
-}
-
 /// Receives the leader's response.
 impl Done for SentBatch {
     fn failed(&self, error: &Error) {
@@ -1083,7 +1066,7 @@ impl Done for SentBatch {
         });
         let is_this = |last: &mut Arc<Self>| std::ptr::eq(&**last, self);
         let last = self.open.state.lock().in_flight.take_if(is_this);
-        self.set_result(result);
+        self.result.set(result);
         drop(last);
     }
 }
@@ -1096,7 +1079,7 @@ impl Pending<Stored> for SentBatch {
                 None => self.open.append(),
                 Some(_) => self.open.append_soon(self.open.state.lock()),
             }
-            if !self.has_result.wait(1, waker) {
+            if self.result.wait(waker).is_none() {
                 return Ok(None);
             }
         }

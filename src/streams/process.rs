@@ -13,7 +13,7 @@ use crate::broker::topic::Topic;
 use crate::broker::topology::{Outlook, checkpoints_topic};
 use crate::record::{OwnedRecord, Timestamp};
 use crate::sys::health::{Activity, Monitor};
-use crate::sys::schedule::Work;
+use crate::sys::schedule::{Alarm, Work};
 use crate::sys::wait::{self, sleep_until};
 use crate::{Broker, Consumer, Error, ErrorKind, Rebalance, Result};
 use parking_lot::Mutex;
@@ -74,8 +74,8 @@ pub struct Process<'f, S> {
     failures: VecDeque<Failure>,
     report: Report,
     signal: Arc<Signal>,
-    /// The broker's timer sets `signal` at this time, or has done so.
-    alarm: Duration,
+    /// Sets `signal` at the end of a sleep.
+    alarm: Alarm,
 }
 
 /// What the members of a process share.
@@ -282,7 +282,7 @@ impl<'f, S: State> Process<'f, S> {
             failures: VecDeque::new(),
             report: Report::default(),
             signal,
-            alarm: Duration::ZERO,
+            alarm: Alarm::default(),
         })
     }
 
@@ -1061,15 +1061,12 @@ impl<'f, S: State> Process<'f, S> {
         }
     }
 
-    /// Schedules the broker's timer to set the signal at `time`, unless it will do so earlier.
+    /// Lets the broker's timer set the signal at `time`, unless it will do so earlier.
     fn set_alarm(&mut self, time: Option<Duration>) {
-        let now = self.settings.broker.clock().now();
-        if let Some(time) = time.filter(|time| *time < Duration::MAX)
-            && (self.alarm <= now || time < self.alarm)
-        {
-            self.alarm = time;
+        if let Some(time) = time.filter(|time| *time < Duration::MAX) {
             let timer = self.settings.broker.timer();
-            timer.add(time.saturating_sub(now), Arc::downgrade(&self.signal));
+            self.alarm.clear_if_due(timer.clock.now());
+            self.alarm.set(timer, time, &self.signal);
         }
     }
 }

@@ -271,18 +271,52 @@ impl Pending<()> for Flushing {
     }
 }
 
-/// Work that runs in a thread of its own.
-#[derive(Default)]
-struct Spawned {
-    result: OnceLock<Result<()>>,
+/// A result that one thread sets once, and that any number of threads and tasks can wait for.
+pub(crate) struct Promise<T> {
+    result: OnceLock<Result<T>>,
     /// 1 when there is a result.
     has_result: Watermark,
 }
 
-impl Pending<()> for Spawned {
-    fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<()>> {
+impl<T> Default for Promise<T> {
+    fn default() -> Self {
+        Self {
+            result: OnceLock::new(),
+            has_result: Watermark::default(),
+        }
+    }
+}
+
+impl<T> Promise<T> {
+    /// Sets the result, unless there is one. This calls wakers, so the caller must not hold a lock.
+    pub(crate) fn set(&self, result: Result<T>) {
+        let _ = self.result.set(result);
+        self.has_result.increment();
+    }
+
+    #[inline]
+    pub(crate) fn get(&self) -> Option<&Result<T>> {
+        self.result.get()
+    }
+
+    /// The result. If there is none yet, `waker` is called later. Without a waker, this blocks.
+    pub(crate) fn wait(&self, waker: Option<&Waker>) -> Option<&Result<T>> {
         self.has_result.wait(1, waker);
-        self.result.get().cloned().transpose()
+        self.get()
+    }
+}
+
+impl<T: Clone + Send + Sync + 'static> Promise<T> {
+    /// A new promise, and a receipt for its result.
+    pub(crate) fn with_receipt() -> (Arc<Self>, Receipt<T>) {
+        let promise = Arc::<Self>::default();
+        (promise.clone(), Receipt::pending(promise, 0))
+    }
+}
+
+impl<T: Clone + Send + Sync> Pending<T> for Promise<T> {
+    fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<T>> {
+        self.wait(waker).cloned().transpose()
     }
 }
 
@@ -313,13 +347,11 @@ impl Receipt<()> {
 
     /// Runs blocking work in a new thread with this name.
     pub(crate) fn spawn(name: &str, work: impl FnOnce() -> Result<()> + Send + 'static) -> Self {
-        let spawned = Arc::new(Spawned::default());
-        let receipt = Self::pending(spawned.clone(), 0);
+        let (promise, receipt) = Promise::with_receipt();
         let run = move || {
             let result = catch_unwind(AssertUnwindSafe(work));
             let panicked = |_| Err(error!(Poisoned, "the background thread has panicked"));
-            let _ = spawned.result.set(result.unwrap_or_else(panicked));
-            spawned.has_result.increment();
+            promise.set(result.unwrap_or_else(panicked));
         };
         match std::thread::Builder::new().name(name.into()).spawn(run) {
             Ok(_) => receipt,

@@ -213,6 +213,51 @@ impl Schedule {
     }
 }
 
+/// The next entry that a [`Schedule`] has for one piece of work. It keeps an owner that often moves
+/// its deadline from filling the schedule.
+///
+/// When the work runs, it calls [`Alarm::clear_if_due`], does what is due, and sets the alarm to its
+/// next deadline. So a deadline that moves to a later time needs no new entry.
+#[derive(Default)]
+pub(crate) struct Alarm {
+    due: Option<Duration>,
+}
+
+impl Alarm {
+    /// Makes sure that `work` runs at the time `due`, or earlier.
+    pub(crate) fn set(
+        &mut self,
+        schedule: &Schedule,
+        due: Duration,
+        work: &Arc<impl Work + 'static>,
+    ) {
+        if self.due.is_none_or(|planned| due < planned) {
+            self.due = Some(due);
+            schedule.add_at(due, Arc::downgrade(work));
+        }
+    }
+
+    /// Like [`Alarm::set`], for a time that is `delay` from now.
+    pub(crate) fn set_after(
+        &mut self,
+        schedule: &Schedule,
+        delay: Duration,
+        work: &Arc<impl Work + 'static>,
+    ) {
+        self.set(schedule, schedule.clock.now().saturating_add(delay), work);
+    }
+
+    #[inline]
+    pub(crate) fn due(&self) -> Option<Duration> {
+        self.due
+    }
+
+    /// Forgets the entry if its time has come, and returns whether it has.
+    pub(crate) fn clear_if_due(&mut self, now: Duration) -> bool {
+        self.due.take_if(|due| *due <= now).is_some()
+    }
+}
+
 /// Locks a directory. The background thread of a handle that was just dropped may still use it, so
 /// this waits for a moment.
 ///

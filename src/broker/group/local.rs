@@ -10,14 +10,13 @@ use crate::coordinator::{
 };
 use crate::record::TopicPartition;
 use crate::sys::health::{Activity, Monitor};
-use crate::sys::receipt::{Pending, Receipt};
-use crate::sys::wait::Watermark;
+use crate::sys::receipt::{Pending, Promise, Receipt};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -311,8 +310,7 @@ impl Done for Assigning {
 /// A commit that was sent to the cluster. If it fails and the program never hears of that, it
 /// counts in the broker's health.
 pub(crate) struct PendingCommit {
-    result: OnceLock<Result<()>>,
-    has_result: Watermark,
+    result: Promise<()>,
     is_seen: AtomicBool,
     health: Arc<Monitor>,
     pub(crate) is_start: bool,
@@ -321,8 +319,7 @@ pub(crate) struct PendingCommit {
 impl PendingCommit {
     pub(crate) fn new(health: Arc<Monitor>, is_start: bool) -> Arc<Self> {
         Arc::new(Self {
-            result: OnceLock::new(),
-            has_result: Watermark::default(),
+            result: Promise::default(),
             is_seen: AtomicBool::new(false),
             health,
             is_start,
@@ -336,8 +333,7 @@ impl PendingCommit {
 
     /// Like [`PendingCommit::peek`], but `waker` is called when the outcome becomes known.
     pub(crate) fn watch(&self, waker: &Waker) -> Option<&Result<()>> {
-        self.has_result.reached(1, waker);
-        self.peek()
+        self.result.wait(Some(waker))
     }
 
     /// Blocks until the outcome is known.
@@ -348,15 +344,13 @@ impl PendingCommit {
 
 impl Done for PendingCommit {
     fn done(&self, result: Result<Range<u64>>) {
-        self.result.get_or_init(|| result.map(drop));
-        self.has_result.increment();
+        self.result.set(result.map(drop));
     }
 }
 
 impl Pending<()> for PendingCommit {
     fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<()>> {
-        self.has_result.wait(1, waker);
-        let result = self.peek().cloned();
+        let result = self.result.wait(waker).cloned();
         self.is_seen.fetch_or(result.is_some(), Relaxed);
         result.transpose()
     }

@@ -12,7 +12,7 @@ use crate::coordinator::{
     replaced,
 };
 use crate::record::TopicPartition;
-use crate::sys::schedule::Work;
+use crate::sys::schedule::{Alarm, Work};
 use crate::{Error, ErrorKind, Result};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -81,8 +81,7 @@ struct PollTimer {
     activity: Activity,
     /// When the consumer has last polled, or was woken.
     since: Duration,
-    /// The schedule has an entry for this time.
-    planned: Option<Duration>,
+    alarm: Alarm,
     /// For how long the consumer was away when it was last late, until it has heard of that.
     late_by: Option<Duration>,
     /// When the consumer came back from being late. `None` if it has waited for records since.
@@ -152,7 +151,7 @@ impl Member {
                 timer: PollTimer {
                     activity: Activity::Working,
                     since: Duration::ZERO,
-                    planned: None,
+                    alarm: Alarm::default(),
                     late_by: None,
                     resumed_at: None,
                     is_sparing: false,
@@ -504,8 +503,8 @@ impl Member {
     fn begin_work(self: &Arc<Self>, timer: &mut PollTimer, now: Duration) {
         timer.activity = Activity::Working;
         timer.since = now;
-        // Deadlines only grow. So an existing entry comes early, and then makes the next one.
-        if timer.planned.is_none() {
+        // The deadline only moves later. An alarm that is already set fires early, and is set again.
+        if timer.alarm.due().is_none() {
             self.plan(timer);
         }
     }
@@ -513,9 +512,7 @@ impl Member {
     #[cold]
     fn plan(self: &Arc<Self>, timer: &mut PollTimer) {
         let deadline = timer.since.saturating_add(self.poll_interval_max);
-        timer.planned = Some(deadline);
-        let schedule = &self.group.groups.timer;
-        schedule.add_at(deadline, Arc::downgrade(self));
+        timer.alarm.set(&self.group.groups.timer, deadline, self);
     }
 
     /// Leaves the group, unless that was done. A static member may return within its session.
@@ -558,18 +555,15 @@ impl Work for Member {
     fn run(self: Arc<Self>) {
         let mut state = self.state.lock();
         let timer = &mut state.timer;
-        let planned = timer.planned.take();
-        if timer.activity != Activity::Working {
+        let planned = timer.alarm.due();
+        // The schedule also runs its entries before their time, when it is closed.
+        if !timer.alarm.clear_if_due(self.now()) || timer.activity != Activity::Working {
             return;
         }
         // Even if the new deadline has passed too, so that members become late in the right order.
         let deadline = timer.since.saturating_add(self.poll_interval_max);
         if planned != Some(deadline) {
             return self.plan(timer);
-        }
-        // The schedule runs all entries when it is closed.
-        if self.now() < deadline {
-            return;
         }
         timer.activity = Activity::Late;
         let id = state.id.clone();

@@ -43,7 +43,7 @@ use crate::coordinator::{
 };
 use crate::record::TopicPartition;
 use crate::sys::receipt::Receipt;
-use crate::sys::schedule::{Schedule, Work};
+use crate::sys::schedule::{Alarm, Schedule, Work};
 use crate::{ErrorKind, Result};
 use description::describe_members;
 use parking_lot::Mutex;
@@ -138,8 +138,7 @@ pub(crate) struct Groups {
 #[derive(Default)]
 struct Sessions {
     timers: SessionTimers,
-    /// The schedule has an entry for this time.
-    planned: Option<Duration>,
+    alarm: Alarm,
 }
 
 /// What is left to do after a change of the coordinator, when the caller holds no lock.
@@ -334,11 +333,8 @@ impl Groups {
     fn time_sessions(self: &Arc<Self>, coordinator: &Coordinator, now: Duration) -> Vec<Command> {
         let mut sessions = self.sessions.lock();
         let commands = sessions.timers.update(coordinator, now);
-        if let Some(next) = sessions.timers.next_deadline(now)
-            && sessions.planned.is_none_or(|planned| next < planned)
-        {
-            sessions.planned = Some(next);
-            self.timer.add_at(next, Arc::downgrade(self));
+        if let Some(next) = sessions.timers.next_deadline(now) {
+            sessions.alarm.set(&self.timer, next, self);
         }
         commands
     }
@@ -597,7 +593,7 @@ impl Groups {
 impl Work for Groups {
     fn run(self: Arc<Self>) {
         let now = self.timer.clock.now();
-        self.sessions.lock().planned.take_if(|it| *it <= now);
+        self.sessions.lock().alarm.clear_if_due(now);
         let commands = self.time_sessions(&self.coordinator.lock(), now);
         for command in commands {
             if let Ok(effects) = self.apply(&command, BTreeMap::new()) {

@@ -16,7 +16,7 @@ use crate::broker::replication::{self, Waiting};
 use crate::coordinator::{Action, Command, Duty, MemberId, Members};
 use crate::record::TopicPartition;
 use crate::sys::receipt::Receipt;
-use crate::sys::schedule::Work;
+use crate::sys::schedule::{Alarm, Work};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -37,8 +37,7 @@ pub(super) struct RemoteGroup {
 struct State {
     /// The requests that wait for a change of the group.
     wakers: Vec<Waker>,
-    /// The schedule has an entry for this time.
-    planned: Option<Duration>,
+    alarm: Alarm,
     /// The leader epoch in which the timers run. `None` if this broker does not coordinate.
     epoch: Option<u32>,
     timers: BTreeMap<MemberId, Timer>,
@@ -176,7 +175,7 @@ impl Groups {
         let group = self.remote_group(name);
         let mut state = group.state.lock();
         wakers.append(&mut state.wakers);
-        group.plan(self, &mut state, self.timer.clock.now());
+        state.alarm.set_after(&self.timer, Duration::ZERO, &group);
     }
 
     fn remote_group(self: &Arc<Self>, name: &Arc<str>) -> Arc<RemoteGroup> {
@@ -190,19 +189,14 @@ impl Groups {
                 groups: Arc::downgrade(self),
                 state: Mutex::default(),
             });
-            group.plan(self, &mut group.state.lock(), self.timer.clock.now());
+            group
+                .state
+                .lock()
+                .alarm
+                .set_after(&self.timer, Duration::ZERO, &group);
             group
         });
         group.clone()
-    }
-}
-
-impl RemoteGroup {
-    fn plan(self: &Arc<Self>, groups: &Groups, state: &mut State, time: Duration) {
-        if state.planned.is_none_or(|planned| time < planned) {
-            state.planned = Some(time);
-            groups.timer.add_at(time, Arc::downgrade(self));
-        }
     }
 }
 
@@ -254,7 +248,7 @@ impl Work for RemoteGroup {
             return wakers.into_iter().for_each(Waker::wake);
         };
         let (mut state, now) = (self.state.lock(), groups.timer.clock.now());
-        state.planned.take_if(|planned| *planned <= now);
+        state.alarm.clear_if_due(now);
         if std::mem::replace(&mut state.epoch, epoch) != epoch {
             state.timers.clear();
         }
@@ -264,7 +258,7 @@ impl Work for RemoteGroup {
         };
         let next_check = groups.is_replicated().then(|| now + CHECK_INTERVAL);
         if let Some(next) = deadline.into_iter().chain(next_check).min() {
-            self.plan(&groups, &mut state, next);
+            state.alarm.set(&groups.timer, next, &self);
         }
         drop(state);
         drop(coordinator);

@@ -18,7 +18,7 @@ use crate::error::unless;
 use crate::record::{Batch, Record, Revision, Timestamp, TopicPartition};
 use crate::sys::health::Activity;
 use crate::sys::receipt::{Appended, Durability, Pending, Receipt};
-use crate::sys::schedule::{Schedule, Work};
+use crate::sys::schedule::{Alarm, Schedule, Work};
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -61,10 +61,10 @@ struct State {
     last_change: u64,
     /// By group without members: when the log was last told that the group is still in use.
     renewed_at: BTreeMap<Arc<str>, Duration>,
-    /// The schedule has an entry for commits whose records were not durable.
-    is_store_due: bool,
-    /// The schedule has an entry for this time.
-    next_expiry: Option<Duration>,
+    /// For commits whose records were not durable.
+    store_alarm: Alarm,
+    /// For the group that expires next.
+    expiry_alarm: Alarm,
     /// The broker has joined a cluster, whose catalog keeps the offsets.
     is_retired: bool,
 }
@@ -363,8 +363,8 @@ impl OffsetLog {
             OnceLock::new()
         };
         // If nobody waits for the receipt, the records become durable nevertheless.
-        if !changes.is_empty() && !std::mem::replace(&mut state.is_store_due, true) {
-            self.upkeep.add(STORE_DELAY, Arc::downgrade(self));
+        if !changes.is_empty() {
+            state.store_alarm.set_after(&self.upkeep, STORE_DELAY, self);
         }
         Ok(Receipt::pending(
             Arc::new(Committing {
@@ -528,10 +528,7 @@ impl OffsetLog {
         };
         let next = since.saturating_add(to_millis(self.retention));
         let next = Duration::from_millis(next.try_into().unwrap_or(0));
-        if state.next_expiry.is_none_or(|planned| next < planned) {
-            state.next_expiry = Some(next);
-            self.upkeep.add_at(next, Arc::downgrade(self));
-        }
+        state.expiry_alarm.set(&self.upkeep, next, self);
     }
 }
 
@@ -542,16 +539,16 @@ impl Work for OffsetLog {
         if state.is_retired {
             return;
         }
-        let is_expiry_due = state.next_expiry.take_if(|next| *next <= now).is_some();
+        let is_expiry_due = state.expiry_alarm.clear_if_due(now);
         drop(state);
         if is_expiry_due {
             self.expire(now);
         }
         let coordinator = self.coordinator.lock();
         let mut state = self.state.lock();
-        state.is_store_due = false;
+        state.store_alarm.clear_if_due(now);
         // A group that has become idle since the last plan expires no sooner than that.
-        if state.next_expiry.is_none() {
+        if state.expiry_alarm.due().is_none() {
             self.plan_expiry(coordinator.offsets(), &mut state);
         }
         drop(coordinator);

@@ -15,7 +15,7 @@ use crate::error::Reason;
 use crate::kafka::client::errors::{
     check, check_with, is_transient, is_unknown_topic, only, with_kind,
 };
-use crate::kafka::client::lanes::{Reply, panicked, spawn};
+use crate::kafka::client::lanes::{panicked, spawn};
 use crate::kafka::client::member::{Member, check_commit};
 use crate::kafka::client::network::{Network, Target};
 use crate::kafka::client::topics::{Address, Settings, Topics, by_topic};
@@ -35,7 +35,7 @@ use crate::kafka::protocol::wire::{
 };
 use crate::record::TopicPartition;
 use crate::sys::health::Monitor;
-use crate::sys::receipt::Receipt;
+use crate::sys::receipt::{Promise, Receipt};
 use crate::sys::wait;
 use crate::{Error, ErrorKind, Result};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
@@ -157,7 +157,7 @@ impl Link {
         self: &Arc<Self>,
         work: impl FnOnce(&mut Worker) -> Result<T> + Send + 'static,
     ) -> Receipt<T> {
-        let (reply, receipt) = Reply::new();
+        let (reply, receipt) = Promise::with_receipt();
         match self.queue(move |worker| reply.set(work(worker))) {
             Ok(()) => receipt,
             Err(error) => Receipt::done(Err(error)),

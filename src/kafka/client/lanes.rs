@@ -5,15 +5,12 @@
 
 use crate::kafka::client::errors::closed;
 use crate::kafka::client::topics::{Address, NO_LEADER, Topics};
-use crate::sys::receipt::{Pending, Receipt};
-use crate::sys::wait::Watermark;
 use crate::{Error, Result};
 use crossbeam_channel::{Receiver, Sender};
 use parking_lot::Mutex;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
-use std::task::Waker;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The most leaders that have a lane. Jobs for further ones wait in the lane that retries.
@@ -186,35 +183,6 @@ pub(super) fn retry<J: Job>(
             // A consumer waits through an outage, so nothing else may tell of it.
             tracing::warn!(%error, "the leader of a partition cannot be reached");
         }
-    }
-}
-
-/// The result of work that another thread does.
-pub(super) struct Reply<T> {
-    result: OnceLock<Result<T>>,
-    has_result: Watermark,
-}
-
-impl<T: Clone + Send + Sync + 'static> Reply<T> {
-    pub(super) fn new() -> (Arc<Self>, Receipt<T>) {
-        let reply = Arc::new(Self {
-            result: OnceLock::new(),
-            has_result: Watermark::default(),
-        });
-        (reply.clone(), Receipt::pending(reply, 0))
-    }
-
-    /// The caller must not hold a lock, because this calls wakers.
-    pub(super) fn set(&self, result: Result<T>) {
-        let _ = self.result.set(result);
-        self.has_result.increment();
-    }
-}
-
-impl<T: Clone + Send + Sync> Pending<T> for Reply<T> {
-    fn finish(&self, _: u32, waker: Option<&Waker>) -> Result<Option<T>> {
-        self.has_result.wait(1, waker);
-        self.result.get().cloned().transpose()
     }
 }
 

@@ -6,7 +6,7 @@
 
 use crate::broker::partition::AtEnd;
 use crate::kafka::client::errors::{check, is_transient, is_unknown_topic, unanswered};
-use crate::kafka::client::lanes::{self, Job, Jobs, Lanes, Progress, Reply};
+use crate::kafka::client::lanes::{self, Job, Jobs, Lanes, Progress};
 use crate::kafka::client::network::Target;
 use crate::kafka::client::topics::{Address, NO_LEADER, Topics, by_topic};
 use crate::kafka::protocol::purges;
@@ -20,7 +20,7 @@ use crate::record::{
     AbortedTransaction, BATCH_HEADER_LEN, BatchRef, FRAME_LEN, Isolation, Outcome, empty_batch,
 };
 use crate::storage::log::{FetchLimits, Fetched, OffsetQuery, Offsets};
-use crate::sys::receipt::Receipt;
+use crate::sys::receipt::{Promise, Receipt};
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,7 +60,7 @@ pub(super) struct Reads {
 struct Round(Mutex<Option<RoundEnd>>);
 
 /// Who waits for the end of a round, and the next round.
-type RoundEnd = (Arc<Reply<()>>, Arc<Round>);
+type RoundEnd = (Arc<Promise<()>>, Arc<Round>);
 
 impl Drop for Round {
     fn drop(&mut self) {
@@ -80,14 +80,14 @@ struct Read {
 /// A read is given up when its receipt is dropped, so it refers to its reply weakly.
 enum Wish {
     Fetch(Fetch),
-    Offsets(OffsetQuery, Weak<Reply<Offsets>>),
+    Offsets(OffsetQuery, Weak<Promise<Offsets>>),
 }
 
 struct Fetch {
     from: u64,
     limits: FetchLimits,
     at_end: AtEnd,
-    reply: Weak<Reply<Fetched>>,
+    reply: Weak<Promise<Fetched>>,
 }
 
 struct Parked {
@@ -129,7 +129,7 @@ impl Read {
     }
 }
 
-fn complete<T: Clone + Send + Sync + 'static>(reply: &Weak<Reply<T>>, result: Result<T>) {
+fn complete<T: Clone + Send + Sync + 'static>(reply: &Weak<Promise<T>>, result: Result<T>) {
     if let Some(reply) = reply.upgrade() {
         reply.set(result);
     }
@@ -153,7 +153,7 @@ impl Reads {
         limits: FetchLimits,
         at_end: AtEnd,
     ) -> Receipt<Fetched> {
-        let (reply, receipt) = Reply::new();
+        let (reply, receipt) = Promise::with_receipt();
         let reply = Arc::downgrade(&reply);
         self.begin(self.new_read(
             address.clone(),
@@ -172,7 +172,7 @@ impl Reads {
         address: &Address,
         query: OffsetQuery,
     ) -> Receipt<Offsets> {
-        let (reply, receipt) = Reply::new();
+        let (reply, receipt) = Promise::with_receipt();
         self.begin(self.new_read(
             address.clone(),
             Wish::Offsets(query, Arc::downgrade(&reply)),
@@ -199,7 +199,7 @@ impl Reads {
     }
 
     fn wait_for_round(&self) {
-        let ((ended, receipt), next) = (Reply::new(), Arc::<Round>::default());
+        let ((ended, receipt), next) = (Promise::with_receipt(), Arc::<Round>::default());
         let mut round = self.round.lock();
         *round.0.lock() = Some((ended, next.clone()));
         let last = std::mem::replace(&mut *round, next);
