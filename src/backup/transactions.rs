@@ -251,7 +251,7 @@ mod tests {
         let mut producer = unbuffered.build()?;
         let mut transaction = producer.begin()?;
         transaction.send(&topic, Record::new("new").key("tea"))?;
-        prices.log().roll()?;
+        prices.local_log().unwrap().roll()?;
 
         let id = TopicPartition::from(("prices", 0));
         let log_id = TopicPartition::from((TRANSACTIONS_TOPIC, 0));

@@ -182,10 +182,7 @@ impl Broker {
     ///
     /// In a cluster, this looks only at the replicas of this broker.
     pub(super) async fn abort_hanging_of(&self, producer_id: i64, log: &Partition) -> Result<()> {
-        let mut open = match log.open_transactions() {
-            Err(_) if self.is_replicated() => return Ok(()),
-            open => open?,
-        };
+        let mut open = log.known_open_transactions()?;
         open.retain(|it| it.id == producer_id);
         self.abort_hanging(log, open).await
     }
@@ -216,12 +213,12 @@ impl Broker {
     }
 
     async fn abort_in(&self, log: &Partition, producer: ProducerDescription) -> Result<()> {
-        let end = log.known_offsets().end;
+        let end = log.bounds().end;
         let marker = producer.marker(Outcome::Aborted);
         let batch = SealedBatch::marker(marker, self.clock().timestamp());
         let receipt = log.append_sealed(batch, Durability::Durable, Condition::None);
         // An earlier offset is that of the marker which has ended the transaction meanwhile.
-        if self.wait_for(receipt).await?.offset() >= end {
+        if log.wait_for(receipt).await?.offset() >= end {
             queue_event!(
                 warn,
                 self.monitor().for_partition(log.id()),

@@ -439,15 +439,6 @@ impl Broker {
             timers.alarm.set(self.upkeep(), next, local);
         }
     }
-
-    /// Waits for a receipt. A broker that works alone blocks for that.
-    pub(crate) async fn wait_for<T: Clone + Unpin>(&self, receipt: Receipt<T>) -> Result<T> {
-        if self.is_replicated() {
-            receipt.await
-        } else {
-            receipt.wait()
-        }
-    }
 }
 
 /// The beginning and the end.
@@ -603,11 +594,11 @@ impl Broker {
         let ask = |partition| {
             let log = self.partition_if_exists(partition).ok()??;
             let query = OffsetQuery::TransactionStart(producer_id);
-            Some((partition, log.offsets(query, Durability::Written)))
+            Some((partition, log.offsets(query, Durability::Written), log))
         };
         let queries: Vec<_> = partitions.into_iter().filter_map(ask).collect();
-        for (partition, query) in queries {
-            let offsets = match self.wait_for(query).await {
+        for (partition, query, log) in queries {
+            let offsets = match log.wait_for(query).await {
                 Ok(offsets) => offsets,
                 Err(error) if error.kind() == ErrorKind::Unavailable => {
                     return Err(error.at(partition));
@@ -700,14 +691,17 @@ impl Broker {
             match self.open_for_marker(partition, marker).await {
                 Ok(Some(log)) => {
                     let level = Durability::Durable;
-                    receipts.push(log.append_sealed(batch.clone(), level, Condition::None));
+                    receipts.push((
+                        log.append_sealed(batch.clone(), level, Condition::None),
+                        log,
+                    ));
                 }
                 Ok(None) => {}
                 Err(error) => result = Err(error.at(partition)),
             }
         }
-        for receipt in receipts {
-            result = result.and(self.wait_for(receipt).await.map(drop));
+        for (receipt, log) in receipts {
+            result = result.and(log.wait_for(receipt).await.map(drop));
         }
         result
     }
@@ -720,9 +714,7 @@ impl Broker {
         marker: Marker,
     ) -> Result<Option<Partition>> {
         let log = self.partition_if_exists(partition)?;
-        if let Some(log) = &log
-            && !self.is_replicated()
-        {
+        if let Some(log) = &log {
             self.abort_hanging_of(marker.producer_id, log).await?;
         }
         Ok(log)

@@ -102,19 +102,20 @@ impl Assigned {
     /// What the group has committed, unless it lies before the log or behind the position.
     pub(super) fn good_commit(&self, group: &dyn GroupBackend) -> Option<u64> {
         let offset = group.committed(&self.partition, self.topic_id)?.offset;
-        (self.log.as_ref()?.known_offsets().start..=self.position)
+        (self.log.as_ref()?.bounds().start..=self.position)
             .contains(&offset)
             .then_some(offset)
     }
 
-    /// The durable end of the log, if the start is not committed yet and lies behind it.
+    /// The durable end of the log, if the start is not committed yet and follows records that are
+    /// not durable.
     pub(super) fn durable_start(&self) -> Option<(TopicPartition, u64)> {
-        let log = self
-            .log
-            .as_ref()
-            .filter(|log| self.committed.is_none() && !log.is_replicated() && self.can_commit())?;
-        Some((self.partition.clone(), log.durable_offset()))
-            .filter(|(_, durable)| *durable < self.position)
+        if self.committed.is_some() || !self.can_commit() {
+            return None;
+        }
+        let bounds = self.log.as_ref()?.bounds();
+        let is_unsynced = bounds.durable_end < self.position.min(bounds.end);
+        is_unsynced.then(|| (self.partition.clone(), bounds.durable_end))
     }
 
     /// Whether the log was truncated before the position.
@@ -123,7 +124,7 @@ impl Assigned {
             || self
                 .log
                 .as_ref()
-                .is_some_and(|log| !log.is_replicated() && self.position > log.log_end_offset())
+                .is_some_and(|log| log.end_after_reading(self.position) < self.position)
     }
 
     /// Whether the consumer ends, and has read all of this partition before the end.
@@ -131,11 +132,7 @@ impl Assigned {
         let (Some(end), Some(log), None) = (self.end, &self.log, self.truncated_at) else {
             return false;
         };
-        // A truncation moves the end back, and only a local log can be truncated.
-        let mut log_end = log.known_offsets().end;
-        if log.is_replicated() {
-            log_end = log_end.max(end);
-        }
+        let log_end = log.end_after_reading(end);
         // If the position is beyond the log, a read has to report that.
         (end.min(log_end)..=log_end).contains(&self.position)
     }
@@ -226,13 +223,12 @@ impl Assigned {
         Ok(())
     }
 
-    /// Turns `start` into an offset if the log is not in this process's own directory. `None`: the
-    /// signal is set when the leader has responded.
+    /// Turns `start` into an offset. `None`: the signal is set when the leader has responded.
     fn look_up(&mut self, log: &Partition, start: StartAt) -> Result<Option<StartAt>> {
         let query = match start {
-            StartAt::Earliest | StartAt::Latest if log.is_replicated() => OffsetQuery::Ends,
-            StartAt::Time(time) if log.is_replicated() => OffsetQuery::Time(time.as_millis()),
-            _ => return Ok(Some(start)),
+            StartAt::Earliest | StartAt::Latest => OffsetQuery::Ends,
+            StartAt::Time(time) => OffsetQuery::Time(time.as_millis()),
+            StartAt::Offset(_) => return Ok(Some(start)),
         };
         let lookup = self
             .lookup
@@ -437,7 +433,7 @@ impl Assigned {
     #[cold]
     fn ensure_start_is_ahead(&self, cause: &Error) -> Result<()> {
         let (partition, position) = (&self.partition, self.position);
-        if (self.log.as_ref()).is_some_and(|log| log.known_offsets().start < position) {
+        if (self.log.as_ref()).is_some_and(|log| log.bounds().start < position) {
             bail!(
                 OutOfRange,
                 "the consumer cannot go on at offset {position} of {partition}, and to read it all \

@@ -259,9 +259,6 @@ impl Consumer {
             return Ok(Accepted::Applied(Ok(Receipt::done(Ok(())))));
         }
         let group = self.group()?;
-        if !self.options.broker.is_replicated() {
-            return group.clone().commit(commit, records);
-        }
         // Threads may share the consumer. The locks keep these in the order of the commits.
         let mut last = self.commits.last.lock();
         let mut sent = self.commits.sent.lock();
@@ -346,13 +343,9 @@ impl Consumer {
         if assigned.owner.is_none() && assigned.is_gone() {
             return Err(deleted(partition));
         }
-        let mut end = log.known_offsets().end;
-        if offset.offset > end && log.is_replicated() {
-            // This broker may know less of the log than the group has read on another one.
-            end = match assigned.position {
-                position if position >= offset.offset => position,
-                _ => log.confirmed_end()?,
-            };
+        let mut end = log.end_after_reading(assigned.position);
+        if offset.offset > end {
+            end = log.confirmed_end()?;
         }
         if offset.offset > end {
             bail!(
@@ -624,7 +617,7 @@ impl Assigned {
     /// Where this consumer has begun, if the group has no offset in the log. Any other offset is
     /// from the program, and has to stay.
     fn lacking_start(&self, group: &dyn GroupBackend) -> Option<(TopicPartition, CommittedOffset)> {
-        let (log_start, start) = (self.log.as_ref()?.known_offsets().start, self.committed?);
+        let (log_start, start) = (self.log.as_ref()?.bounds().start, self.committed?);
         group
             .committed(&self.partition, self.topic_id)
             .is_none_or(|known| known.offset < log_start.min(start))

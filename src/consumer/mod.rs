@@ -18,7 +18,7 @@ pub(crate) use rewind::{Ending, Inputs};
 pub use stream::RecordStream;
 
 use crate::broker::group::{Assignment, lost_while_late};
-use crate::broker::partition::Partition;
+use crate::broker::partition::{Freshness, Partition};
 use crate::broker::{GroupBackend, Membership};
 use crate::coordinator::{CommittedOffset, Ownership};
 use crate::record::{Records, TopicPartition};
@@ -636,7 +636,7 @@ impl Consumer {
         let start = start.into();
         // A time after the last record stands for the end.
         if !matches!(start, StartAt::Offset(_)) {
-            Partition::ask_leaders(&assigned.log)?;
+            Partition::refresh_bounds(&assigned.log, Freshness::Recent)?;
         }
         let (settled, truncations) = (assigned.progress.settled(), assigned.truncations);
         if !self.seek_within_transactions(index, start)? {
@@ -702,7 +702,7 @@ impl Consumer {
     pub fn lag(&self) -> Vec<(TopicPartition, u64)> {
         // Without a response, only a replica knows an end.
         let logs = self.partitions.iter().flat_map(|assigned| &assigned.log);
-        let is_known = Partition::ask_leaders(logs).is_ok();
+        let is_known = Partition::refresh_bounds(logs, Freshness::Recent).is_ok();
         let mut positions = Vec::new();
         for assigned in &self.partitions {
             let log = assigned.log.as_ref();
@@ -712,7 +712,7 @@ impl Consumer {
         let unread = positions.iter_mut().map(|(_, log, offset)| (*log, offset));
         Partition::skip_markers(unread, self.options.isolation);
         let lag = |(id, log, offset): (&TopicPartition, &Partition, u64)| {
-            (id.clone(), log.known_offsets().end.saturating_sub(offset))
+            (id.clone(), log.bounds().end.saturating_sub(offset))
         };
         positions.into_iter().map(lag).collect()
     }

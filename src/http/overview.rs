@@ -3,7 +3,7 @@
 use super::handler::{Parameters, Reply};
 use crate::broker::Broker;
 use crate::broker::group::{GroupDescription, GroupPartition, GroupState, MemberDescription};
-use crate::broker::partition::Partition;
+use crate::broker::partition::{Freshness, Partition};
 use crate::broker::topic::Topic;
 use crate::error::unless;
 use crate::storage::settings::FlatOptions;
@@ -198,9 +198,9 @@ impl PartitionView {
         let others: Vec<_> = others
             .flat_map(|number| topic.open_partition(number))
             .collect();
-        let asked = Partition::ask_leaders(&others);
+        let asked = Partition::refresh_bounds(&others, Freshness::Recent);
         for log in others {
-            let offsets = log.known_offsets();
+            let offsets = log.bounds();
             let stats = match &asked {
                 Ok(()) => StatsView::Elsewhere {
                     log_start_offset: offsets.start,

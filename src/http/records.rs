@@ -260,8 +260,8 @@ pub(super) fn content(broker: &Broker, parameters: &Parameters) -> Result<Reply>
     let log = topic.open_partition(parameters.required("partition")?)?;
     let offset: u64 = parameters.required("offset")?;
     let is_visible = topic.options().read_level != Durability::Durable
-        || offset < log.durable_offset()
-        || (log.is_replicated() && offset < log.confirmed_end()?);
+        || offset < log.bounds().durable_end
+        || offset < log.confirmed_end()?.min(log.bounds().durable_end);
     let mut reader = log.read(offset).until(offset.saturating_add(1));
     let records = if is_visible { reader.next() } else { None }.transpose()?;
     let Some(record) = records.as_ref().and_then(Records::first) else {

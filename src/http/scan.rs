@@ -6,7 +6,7 @@
 //! the cursor of that partition moves back to it. So the next page misses nothing.
 
 use super::handler::to_json;
-use crate::broker::partition::Partition;
+use crate::broker::partition::{Freshness, Partition};
 use crate::broker::topic::Topic;
 use crate::record::{RecordRef, Records, Timestamp};
 use crate::sys::receipt::Durability;
@@ -286,13 +286,13 @@ impl<T: Serialize> Merge<'_, T> {
     fn offsets_to_read(&mut self, partition: u32, log: &Partition) -> Result<Range<u64>> {
         let scan = self.scan;
         // With neither a leader nor a replica, the log would look shorter than it is, or empty.
-        Partition::ask_leaders([log])?;
-        let known = log.known_offsets();
+        Partition::refresh_bounds([log], Freshness::Recent)?;
+        let known = log.bounds();
         let first = known.start;
         // Reading beyond the durable offset would cause a sync.
         let end = match scan.topic.options().read_level {
-            Durability::Durable if !log.is_replicated() => log.durable_offset().max(first),
-            _ => known.end,
+            Durability::Durable => known.durable_end.max(first),
+            Durability::Written => known.end,
         };
         // The cursor must not pass records that an open transaction holds back.
         let end = log

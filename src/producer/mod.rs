@@ -6,7 +6,7 @@
 //! batch under both locks, which is faster than releasing the first one.
 
 use crate::broker::Broker;
-use crate::broker::partition::Partition;
+use crate::broker::partition::{Handover, LingeringBatch, Partition};
 use crate::broker::replication::Done;
 use crate::broker::topic::Topic;
 use crate::broker::typed::TypedTopic;
@@ -719,6 +719,8 @@ struct State {
     share: usize,
     /// The receipts of the batch share this. `None`: the batch is empty.
     sent: Option<Arc<SentBatch>>,
+    /// Set together with `sent`.
+    lingering: Option<LingeringBatch>,
     /// Appends whichever batch is open at its time.
     linger: Alarm,
     /// The last batch that was sent to the leader, until its outcome is known.
@@ -730,6 +732,13 @@ struct State {
 }
 
 impl State {
+    /// Ends the open batch, which has been stored, sent or refused.
+    fn end_batch(&mut self) -> Option<Arc<SentBatch>> {
+        self.clear();
+        self.lingering = None;
+        self.sent.take()
+    }
+
     /// Empties the batch, and frees the memory that a large record has taken.
     #[inline]
     fn clear(&mut self) {
@@ -752,15 +761,6 @@ struct SentBatch {
 }
 
 impl OpenBatch {
-    /// As [`Partition::try_store`], with the producer's compression.
-    #[inline(always)]
-    fn try_store(&self, batch: &mut Batch) -> Result<Option<Appended>> {
-        match self.options.compression {
-            Compression::None => self.log.try_store(batch, None),
-            compression => self.log.try_store_compressed(batch, compression),
-        }
-    }
-
     fn durability(&self) -> Durability {
         self.options
             .durability
@@ -854,7 +854,7 @@ impl OpenBatch {
         if record.key.is_none() && self.log.needs_keys() || record_len > len_max {
             self.log.check_record(record)?;
         }
-        self.log.wait_for_leader(self.options.block_max)?;
+        self.log.wait_for_queue_room(self.options.block_max)?;
         let mut blocked_since = None;
         let mut state = loop {
             let mut state = self.state.lock();
@@ -865,10 +865,12 @@ impl OpenBatch {
                 return Err(error.restate(error.kind(), message));
             }
             state.share = share;
-            if !lingers && state.sent.is_none() && !self.log.is_replicated() {
+            if !lingers && state.sent.is_none() {
                 state.batch.push(record);
-                let result = self.try_store(&mut state.batch);
-                // After an error, or if there was no room, the batch still has the record.
+                let result = self
+                    .log
+                    .try_store(&mut state.batch, self.options.compression);
+                // Unless it was stored, the batch still has the record.
                 state.clear();
                 if let Some(records) = result? {
                     drop(state);
@@ -909,30 +911,25 @@ impl OpenBatch {
             result: Promise::default(),
             schedule: Once::new(),
         };
-        self.log.open_batch();
+        state.lingering = self.log.note_lingering();
         state.sent.insert(Arc::new(sent)).clone()
     }
 
-    /// Ends the open batch, which has been appended, handed over or refused.
-    fn take_sent(&self, state: &mut State) -> Option<Arc<SentBatch>> {
-        state.sent.take().inspect(|_| self.log.close_batch())
-    }
-
     /// Appends the open batch. If it would have to wait for the disk, the background thread does
-    /// that.
-    fn append_soon(&self, state: MutexGuard<'_, State>) {
-        let Some(sent) = state.sent.clone() else {
-            return;
-        };
-        if !self.try_append(state) {
-            let upkeep = self.options.broker.upkeep();
-            sent.schedule
-                .call_once(|| upkeep.add(Duration::ZERO, Arc::downgrade(&sent)));
-            if upkeep.is_closed() || upkeep.maintenance == Maintenance::Manual {
-                // There is no thread that would do it.
-                self.append();
-            }
+    /// that, and this returns the batch.
+    fn append_soon(&self, state: MutexGuard<'_, State>) -> Option<Arc<SentBatch>> {
+        let sent = state.sent.clone()?;
+        if self.try_append(state) {
+            return None;
         }
+        let upkeep = self.options.broker.upkeep();
+        sent.schedule
+            .call_once(|| upkeep.add(Duration::ZERO, Arc::downgrade(&sent)));
+        if upkeep.is_closed() || upkeep.maintenance == Maintenance::Manual {
+            // There is no thread that would do it.
+            self.append();
+        }
+        Some(sent)
     }
 
     /// Appends the open batch, and waits for the disk if it has to.
@@ -956,42 +953,35 @@ impl OpenBatch {
         before
     }
 
-    /// Returns `false` if the append would have to wait for the disk.
+    /// Stores the open batch, or sends it to its leader. Returns `false` if that would have to wait
+    /// for the disk.
     fn try_append(&self, mut state: MutexGuard<'_, State>) -> bool {
-        if state.sent.is_none() {
+        let State {
+            batch,
+            sent: Some(sent),
+            error,
+            ..
+        } = &mut *state
+        else {
             return true;
-        }
-        if self.log.is_replicated() {
-            self.send_to_leader(state);
-            return true;
-        }
-        let result = self.try_store(&mut state.batch).transpose();
-        result.map(|result| self.complete(state, result)).is_some()
-    }
-
-    /// Sends the open batch of a replicated partition. Its offsets are known later.
-    fn send_to_leader(&self, mut state: MutexGuard<'_, State>) {
-        let Some(sent) = state.sent.clone() else {
-            return;
         };
-        // If the previous batch has failed in flight, this one must not overtake it.
-        let earlier = state.error.unreported.clone().map_or(Ok(()), Err);
-        match earlier.and_then(|()| {
-            self.log
-                .send(&mut state.batch, self.options.compression, sent)
-        }) {
-            Ok(()) => {
-                state.clear();
-                state.in_flight = self.take_sent(&mut state);
-            }
+        let done = || match &error.unreported {
+            // The previous batch has failed in flight, and this one must not overtake it.
+            Some(error) => Err(error.clone()),
+            None => Ok(sent.clone() as Arc<dyn Done>),
+        };
+        match self.log.hand_over(batch, self.options.compression, done) {
+            Ok(Handover::Stored(records)) => self.complete(state, Ok(records)),
+            Ok(Handover::InFlight) => state.in_flight = state.end_batch(),
+            Ok(Handover::NoRoom) => return false,
             Err(error) => self.complete(state, Err(error)),
         }
+        true
     }
 
     /// Gives the receipts the result of the batch, and empties the batch.
     fn complete(&self, mut state: MutexGuard<'_, State>, result: Result<Appended>) {
-        state.clear();
-        let Some(sent) = self.take_sent(&mut state) else {
+        let Some(sent) = state.end_batch() else {
             return;
         };
         if let Err(error) = &result {
@@ -1002,16 +992,12 @@ impl OpenBatch {
         sent.result.set(result);
     }
 
-    /// Waits until the open batch, which is full, is in the log.
+    /// Waits until the open batch, which is full, is in the log or on its way to the leader.
     #[cold]
     fn wait_for_room(&self, state: MutexGuard<'_, State>, blocked_since: Instant) -> Result<()> {
-        let Some(sent) = state.sent.clone() else {
+        let Some(sent) = self.append_soon(state) else {
             return Ok(());
         };
-        self.append_soon(state);
-        if self.log.is_replicated() {
-            return Ok(());
-        }
         let block_max = self.options.block_max;
         let left = block_max.saturating_sub(blocked_since.elapsed());
         if sleep_until(Some(left), |waker| sent.result.wait(Some(waker)).map(drop)).is_none() {
@@ -1077,7 +1063,7 @@ impl Pending<Stored> for SentBatch {
             self.open.log.check_process()?;
             match waker {
                 None => self.open.append(),
-                Some(_) => self.open.append_soon(self.open.state.lock()),
+                Some(_) => _ = self.open.append_soon(self.open.state.lock()),
             }
             if self.result.wait(waker).is_none() {
                 return Ok(None);

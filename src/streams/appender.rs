@@ -57,7 +57,7 @@ impl Appender {
     /// In a cluster, this or a later call fails with `Fenced` if another member has appended.
     pub(super) fn append_at_end(&mut self, batch: &mut Batch) -> Result<()> {
         let end = self.end();
-        if !self.log.is_replicated() {
+        if !self.log.is_routed() {
             return self.store(batch, Some(end));
         }
         let sealed = self.log.seal_batch(batch, Compression::None)?;
@@ -72,7 +72,7 @@ impl Appender {
         mut batch: Batch,
         producer: BatchProducer,
     ) -> Result<()> {
-        if self.log.is_replicated() {
+        if self.log.is_routed() {
             let sealed = self.log.seal_batch(&mut batch, Compression::None)?;
             return self.send(sealed.with_producer(producer), Condition::None);
         }

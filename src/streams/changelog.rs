@@ -18,7 +18,7 @@
 use super::appender::{Appender, taken_over};
 use super::output::{BATCH_BYTES, Destination};
 use super::state::{Extent, Migrations, State, Store};
-use crate::broker::partition::Partition;
+use crate::broker::partition::{Freshness, Partition};
 use crate::broker::topology::{CHECKPOINT_HEADER, Checkpoint, VERSION};
 use crate::record::{Batch, Header, Record, RecordRef, Records, Timestamp, TopicPartition};
 use crate::{Error, Result};
@@ -79,10 +79,10 @@ impl Changelog {
         migrations: &Migrations<'_, S>,
     ) -> Result<Restored<S>> {
         log.reopen_if_failed()?;
-        Partition::confirm_offsets([&log])?;
-        let end = log.known_offsets().end;
+        Partition::refresh_bounds([&log], Freshness::Confirmed)?;
+        let end = log.bounds().end;
         match Self::restore_before(log.clone(), end, migrations) {
-            Err(_) if log.is_replicated() && log.log_end_offset() > end => Err(taken_over(&log)),
+            Err(_) if log.is_routed() && log.log_end_offset() > end => Err(taken_over(&log)),
             restored => restored,
         }
     }
@@ -136,7 +136,7 @@ impl Changelog {
         }
 
         let mut next_start = end;
-        if !log.is_replicated() {
+        if !log.is_routed() {
             log.truncate_here(last.end)?;
             next_start = log.log_end_offset();
             if next_start != last.end {
@@ -180,7 +180,7 @@ impl Changelog {
             "{} {} {}",
             id.topic,
             id.partition,
-            results.log.known_durable_offset()
+            results.log.bounds().durable_end
         );
         self.outdated_since.get_or_insert(now);
         for (_, batch) in &mut results.batches {
@@ -244,7 +244,7 @@ impl Changelog {
         now: Timestamp,
     ) -> Result<()> {
         // Replicas erase the old records by their `compaction_lag_max` instead.
-        if !self.appender.log.is_replicated() {
+        if !self.appender.log.is_routed() {
             self.appender.log.roll_segment()?;
         }
         let snapshot_start = self.next_start;

@@ -377,7 +377,7 @@ impl Input {
 
         // Check this before reading the end offset, so that a concurrent append is not missed.
         self.lacks_records = self.log.may_lack_records();
-        self.end = self.log.known_stable_offset();
+        self.end = self.log.bounds().stable_end;
         self.has_read = false;
         self.update_revision()
     }
@@ -465,7 +465,7 @@ impl Input {
             if !self.log.poll_readable(from, Durability::Durable, waker)? {
                 return Ok(false);
             }
-            end = end.min(self.log.known_durable_offset());
+            end = end.min(self.log.bounds().durable_end);
         }
         if self.reader.next_offset() != from {
             self.reader.seek(from);
@@ -644,7 +644,7 @@ impl Inputs {
     /// afterwards.
     pub(super) fn note_ends(&mut self) {
         for input in &mut self.0 {
-            input.end_before_outlook = input.log.known_stable_offset();
+            input.end_before_outlook = input.log.bounds().stable_end;
         }
     }
 

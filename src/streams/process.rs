@@ -8,7 +8,7 @@ use super::state::{Migrations, State};
 use super::task::{Budget, Common, InputTopic, RESULT_BYTES_MAX, Task};
 use super::windows::{Window, Windows};
 use super::{Settings, by_number, prepare_checkpoints};
-use crate::broker::partition::Partition;
+use crate::broker::partition::{Freshness, Partition};
 use crate::broker::topic::Topic;
 use crate::broker::topology::{Outlook, checkpoints_topic};
 use crate::record::{OwnedRecord, Timestamp};
@@ -601,7 +601,7 @@ impl<'f, S: State> Process<'f, S> {
         self.tasks().for_each(Task::note_ends);
         let outlook = self.outlook()?;
         let logs = self.slots.values().flat_map(|slot| &slot.task);
-        Partition::confirm_offsets(logs.flat_map(Task::input_logs))?;
+        Partition::refresh_bounds(logs.flat_map(Task::input_logs), Freshness::Confirmed)?;
         let (has_more, is_pending) = self.run_tasks(&outlook, disk_waker);
 
         let now = broker.clock().now();
@@ -866,10 +866,10 @@ impl<'f, S: State> Process<'f, S> {
         }
         slot.close();
         let mut task = self.open_task(number)?;
-        Partition::confirm_offsets(task.input_logs())?;
+        Partition::refresh_bounds(task.input_logs(), Freshness::Confirmed)?;
         task.note_ends();
         let outlook = self.outlook()?;
-        Partition::confirm_offsets(task.input_logs())?;
+        Partition::refresh_bounds(task.input_logs(), Freshness::Confirmed)?;
         let budget = Budget {
             cost: u64::MAX,
             step_count,

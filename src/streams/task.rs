@@ -247,7 +247,7 @@ impl<S: State> Task<S> {
         }
         removed_count += end.saturating_sub(next_offset);
         // A partition of a cluster drops the duplicates.
-        if removed_count > 0 && sent_count < numbers.len() && !log.is_replicated() {
+        if removed_count > 0 && sent_count < numbers.len() && !log.is_routed() {
             self.notices.push(error!(
                 OutcomeUnknown,
                 "records of {} were deleted or compacted since the process was interrupted, so up \
@@ -261,7 +261,7 @@ impl<S: State> Task<S> {
         let mut first = 0;
         for records in &results.batches {
             let mut skipped = sent_count.saturating_sub(first).min(records.len());
-            if skipped < records.len() && missing.log.is_replicated() {
+            if skipped < records.len() && missing.log.is_routed() {
                 // A cluster stores whole batches, and knows them by their first results.
                 skipped = 0;
             }

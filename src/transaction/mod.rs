@@ -697,7 +697,7 @@ impl TransactionalProducer {
             let condition = broker.transactions().condition(self.holder(), log.id())?;
             let sequence = self.sequences.entry(key).or_default();
             for mut batch in batches {
-                log.wait_for_leader(ROOM_TIMEOUT)?;
+                log.wait_for_queue_room(ROOM_TIMEOUT)?;
                 let sender = BatchProducer {
                     id: self.producer.id,
                     epoch: self.producer.epoch,

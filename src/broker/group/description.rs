@@ -1,6 +1,6 @@
 //! Descriptions of groups, for programs and for assignors.
 
-use crate::broker::partition::Partition;
+use crate::broker::partition::{Freshness, Partition};
 use crate::coordinator::{CommittedOffset, MemberId, Members};
 use crate::record::{Isolation, TopicPartition};
 use std::collections::{BTreeMap, BTreeSet};
@@ -106,7 +106,7 @@ impl GroupDescription {
     /// Fills in where the partitions end. `logs` has an entry for each of them.
     pub(crate) fn measure_lags(&mut self, mut logs: Vec<Option<Partition>>) {
         // In a cluster, ask for all ends at once. Without a response, only a replica knows one.
-        let is_known = Partition::ask_leaders(logs.iter().flatten()).is_ok();
+        let is_known = Partition::refresh_bounds(logs.iter().flatten(), Freshness::Recent).is_ok();
         for log in &mut logs {
             log.take_if(|log| !is_known && !log.has_files());
         }
@@ -116,7 +116,7 @@ impl GroupDescription {
         let positions = positions.filter_map(|(log, offset)| log.as_ref().zip(offset.as_mut()));
         Partition::skip_markers(positions, Isolation::ReadCommitted);
         for ((partition, log), unread) in self.partitions.iter_mut().zip(logs).zip(unread) {
-            partition.log_end_offset = log.map(|log| log.known_offsets().end);
+            partition.log_end_offset = log.map(|log| log.bounds().end);
             let offsets = committed(partition).zip(unread);
             partition.skipped_count = offsets.map_or(0, |(from, to)| to.saturating_sub(from));
         }

@@ -10,12 +10,12 @@
 //! The records have the form that Kafka gives them, so that programs which watch groups can read
 //! them. Members are not stored, because they end with their process.
 
-use crate::broker::partition::Partition;
+use crate::broker::partition::{Change, Form, Partition, StateLog};
 use crate::coordinator::{
     Committed, CommittedOffset, Coordinator, Event, GroupOffsets, Millis, Offsets, to_millis,
 };
 use crate::error::unless;
-use crate::record::{Batch, Record, Revision, Timestamp, TopicPartition};
+use crate::record::{Revision, Timestamp, TopicPartition};
 use crate::sys::health::Activity;
 use crate::sys::receipt::{Appended, Durability, Pending, Receipt};
 use crate::sys::schedule::{Alarm, Schedule, Work};
@@ -29,8 +29,6 @@ use std::time::Duration;
 /// The topic with the committed offsets of all groups. It has one partition, and is created with
 /// the first commit. Users cannot open it.
 pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
-/// A batch of the log is full at this size.
-const BATCH_BYTES: usize = 64 << 10;
 /// After this time, a commit that nobody waits for makes its records durable.
 const STORE_DELAY: Duration = Duration::from_secs(1);
 
@@ -44,11 +42,10 @@ pub(super) struct OffsetLog {
     upkeep: Arc<Schedule>,
     /// A group without members is forgotten after this time.
     retention: Duration,
-    /// The log, and its end after the last append. If the log was reopened since, it may have lost
-    /// records. `None` until the topic exists.
+    /// `None` until the topic exists.
     ///
     /// The lock is held during appends, so that the log gets the changes in order.
-    log: Mutex<Option<LogRecords>>,
+    log: Mutex<Option<StateLog>>,
     coordinator: Arc<Mutex<Coordinator>>,
     state: Mutex<State>,
 }
@@ -132,10 +129,9 @@ impl OffsetLog {
     ) -> Result<()> {
         let mut log = self.log.lock();
         // If this process only reads, the writer may have committed more.
-        if let Some((partition, end)) = log
-            .as_ref()
-            .filter(|(partition, _)| partition.is_read_only())
-            && partition.refresh(Durability::Durable)?.next_offset != end.next_offset
+        if let Some(known) = log.as_ref().filter(|it| it.partition().is_read_only())
+            && known.partition().refresh(Durability::Durable)?.next_offset
+                != known.end().next_offset
         {
             *log = None;
         }
@@ -145,15 +141,9 @@ impl OffsetLog {
         let Some(partition) = open()? else {
             return Ok(());
         };
-        partition.reopen_if_failed()?;
-        // Take the end first, because reading syncs the records behind it.
-        let end = Appended {
-            next_offset: partition.durable_offset(),
-            ..partition.all_appended()
-        };
-        let offsets = self.read(&partition)?;
+        let (offsets, replayed) = self.read(&partition)?;
         let is_read_only = partition.is_read_only();
-        *log = Some((partition, end));
+        *log = Some(replayed);
         let mut coordinator = self.coordinator.lock();
         if is_read_only {
             coordinator.replace_offsets(offsets);
@@ -170,13 +160,13 @@ impl OffsetLog {
         Ok(())
     }
 
-    fn read(&self, partition: &Partition) -> Result<Offsets> {
+    fn read(&self, partition: &Partition) -> Result<(Offsets, StateLog)> {
         // Compaction may remove tombstones meanwhile. It does so once a day.
         unless(ErrorKind::OutOfRange, self.read_once(partition))?
             .map_or_else(|| self.read_once(partition), Ok)
     }
 
-    fn read_once(&self, partition: &Partition) -> Result<Offsets> {
+    fn read_once(&self, partition: &Partition) -> Result<(Offsets, StateLog)> {
         let clock = &self.upkeep.clock;
         // A record with the timestamp `written` says that a group had been idle for `age`.
         let idle_since = |age: Millis, written: Millis| {
@@ -191,46 +181,46 @@ impl OffsetLog {
         let Offsets {
             groups, expired, ..
         } = &mut offsets;
-        for records in partition.read(partition.log_start_offset()) {
-            for record in &records? {
-                let (key, value) = (
-                    record.key().unwrap_or_default(),
-                    (!record.is_tombstone()).then(|| record.value()),
-                );
-                let ((name, partition), committed, about_group) =
-                    decode(key, value).map_err(|error| {
-                        error.at(format_args!("{OFFSETS_TOPIC}, offset {}", record.offset()))
-                    })?;
-                if let Some(GroupRecord::Expired(number)) = about_group {
-                    expired.0.insert(name.clone(), number);
-                } else if partition.is_none() || committed.is_some() {
-                    expired.0.remove(&name);
+        let mut log = StateLog::open(partition.clone(), Form::Plain)?;
+        log.replay(&mut |record| {
+            let (key, value) = (
+                record.key().unwrap_or_default(),
+                (!record.is_tombstone()).then(|| record.value()),
+            );
+            let ((name, partition), committed, about_group) =
+                decode(key, value).map_err(|error| {
+                    error.at(format_args!("{OFFSETS_TOPIC}, offset {}", record.offset()))
+                })?;
+            if let Some(GroupRecord::Expired(number)) = about_group {
+                expired.0.insert(name.clone(), number);
+            } else if partition.is_none() || committed.is_some() {
+                expired.0.remove(&name);
+            }
+            let written = record.timestamp().as_millis();
+            let group: &mut GroupOffsets = groups.entry(name).or_default();
+            match (partition, committed) {
+                (Some(partition), Some(committed)) => {
+                    group.partitions.insert(partition, committed);
+                    group.idle_since = group.idle_since.and_then(|_| idle_since(0, written));
                 }
-                let written = record.timestamp().as_millis();
-                let group: &mut GroupOffsets = groups.entry(name).or_default();
-                match (partition, committed) {
-                    (Some(partition), Some(committed)) => {
-                        group.partitions.insert(partition, committed);
-                        group.idle_since = group.idle_since.and_then(|_| idle_since(0, written));
-                    }
-                    (Some(partition), None) => drop(group.partitions.remove(&partition)),
-                    (None, _) => {
-                        group.idle_since = match about_group {
-                            Some(GroupRecord::EmptySince(since)) => {
-                                idle_since(written.saturating_sub(since), written)
-                            }
-                            _ => None,
+                (Some(partition), None) => drop(group.partitions.remove(&partition)),
+                (None, _) => {
+                    group.idle_since = match about_group {
+                        Some(GroupRecord::EmptySince(since)) => {
+                            idle_since(written.saturating_sub(since), written)
                         }
+                        _ => None,
                     }
                 }
             }
-        }
+            Ok(())
+        })?;
         groups.retain(|_, group| !group.partitions.is_empty());
         for group in groups.values_mut() {
             // The members of the last process are gone.
             group.idle_since.get_or_insert(to_millis(clock.now()));
         }
-        Ok(offsets)
+        Ok((offsets, log))
     }
 
     /// The keys of the offsets that the log does not have yet.
@@ -246,12 +236,7 @@ impl OffsetLog {
 
     /// Whether an offset of a group could not be stored, although its records are durable.
     pub(super) fn is_behind(&self, group: &str) -> bool {
-        if self
-            .log
-            .lock()
-            .as_ref()
-            .is_some_and(|(log, end)| log.has_failed() || log.has_lost(end))
-        {
+        if self.log.lock().as_ref().is_some_and(StateLog::is_behind) {
             return true;
         }
         let state = self.state.lock();
@@ -351,7 +336,8 @@ impl OffsetLog {
         };
         // Another thread may have appended these changes since then.
         let log = self.log.lock();
-        let (appended, mut state) = (log.clone().unwrap_or(appended), self.state.lock());
+        let appended = log.as_ref().map_or(appended, all_records);
+        let mut state = self.state.lock();
         let changes: Vec<_> = keys
             .into_iter()
             .filter_map(|key| Some((state.unstored.get(&key)?.change, key)))
@@ -379,22 +365,21 @@ impl OffsetLog {
     /// Appends all changes whose records are durable. Returns the log and its new end, or `None` if
     /// nothing was ever committed.
     fn append(self: &Arc<Self>) -> Result<Option<LogRecords>> {
-        let partition = self
-            .log
-            .lock()
-            .as_ref()
-            .map(|(partition, _)| partition.clone());
+        // Outside of the lock, because reopening calls wakers.
+        let partition = self.log.lock().as_ref().map(|it| it.partition().clone());
         partition.iter().try_for_each(Partition::reopen_if_failed)?;
-        let mut log = self.log.lock();
-        let Some((partition, end)) = &mut *log else {
+        let Some(log) = &mut *self.log.lock() else {
             return Ok(None);
         };
-        // Read first, so that the next call notices a truncation that comes from now on.
-        let mut now_appended = partition.all_appended();
-        let is_lost = partition.has_lost(end);
+        log.write(|log, is_lost| self.append_ready(log, is_lost))?;
+        Ok(Some(all_records(log)))
+    }
+
+    /// The work of [`OffsetLog::append`]. If records of the log are lost, it gets all offsets again.
+    fn append_ready(&self, log: &mut StateLog, is_lost: bool) -> Result<()> {
         // A removed offset may be in the log again, if its tombstone is lost.
         let found = if is_lost {
-            self.read(partition)?.groups
+            self.read(log.partition())?.0.groups
         } else {
             BTreeMap::new()
         };
@@ -420,10 +405,7 @@ impl OffsetLog {
                         .get(&key)
                         .and_then(|unstored| unstored.stored.as_ref())
                     {
-                        entries.push((
-                            encode_key(&key),
-                            Some(encode_offset(stored, self.upkeep.clock.timestamp())),
-                        ));
+                        entries.push(offset_change(&key, stored, self.upkeep.clock.timestamp()));
                     }
                     unstored.entry(key).or_insert(Unstored {
                         stored,
@@ -450,25 +432,23 @@ impl OffsetLog {
         let ready: Vec<_> = ready
             .map(|(key, unstored)| (key.clone(), unstored.change))
             .collect();
-        entries.extend(
-            ready
-                .iter()
-                .map(|(key, _)| (encode_key(key), self.value(offsets, key))),
-        );
+        entries.extend(ready.iter().map(|(key, _)| Change {
+            key: encode_key(key),
+            value: self.value(offsets, key),
+        }));
         let earlier = state
             .unstored
             .iter()
             .filter_map(|(key, unstored)| Some((key.clone(), unstored.durable_earlier()?)));
         let (earlier, now): (Vec<_>, _) = (earlier.collect(), self.upkeep.clock.timestamp());
         entries.extend(
-            earlier.iter().map(|(key, (_, committed))| {
-                (encode_key(key), Some(encode_offset(committed, now)))
-            }),
+            earlier
+                .iter()
+                .map(|(key, (_, committed))| offset_change(key, committed, now)),
         );
         drop(state);
         drop(coordinator);
-        append_entries(partition, entries, &mut now_appended)?;
-        *end = now_appended;
+        log.append(&entries)?;
         self.upkeep.health.succeeded(Activity::Commit);
         state = self.state.lock();
         for (key, (change, committed)) in earlier {
@@ -488,8 +468,7 @@ impl OffsetLog {
                 state.unstored.remove(&key);
             }
         }
-        // Nobody waits for new records of this log: users cannot open it.
-        Ok(Some((partition.clone(), now_appended)))
+        Ok(())
     }
 
     /// The partitions and the records that these changes wait for.
@@ -598,7 +577,8 @@ impl Pending<()> for Committing {
             self.offsets
                 .log
                 .lock()
-                .clone()
+                .as_ref()
+                .map(all_records)
                 .expect("the log has all of them")
         });
         Ok(log.wait_durable(end, waker)?.then_some(()))
@@ -671,24 +651,15 @@ fn are_durable((partition, records): &LogRecords) -> bool {
     partition.durable_offset() >= records.next_offset && !partition.has_lost(records)
 }
 
-/// A key and a value of the log.
-type Entry = (Vec<u8>, Option<Vec<u8>>);
+fn all_records(log: &StateLog) -> LogRecords {
+    (log.partition().clone(), log.end())
+}
 
-/// Appends records, and notes in `appended` where they end.
-fn append_entries(log: &Partition, entries: Vec<Entry>, appended: &mut Appended) -> Result<()> {
-    let mut batch = Batch::new();
-    for (index, (key, value)) in entries.iter().enumerate() {
-        batch.push(
-            &value
-                .as_ref()
-                .map_or(Record::tombstone(), Record::new)
-                .key(key),
-        );
-        if batch.framed_len() >= BATCH_BYTES || index + 1 == entries.len() {
-            appended.next_offset = log.store(&mut batch, None)?.next_offset;
-        }
+fn offset_change(key: &Key, committed: &Committed, now: Timestamp) -> Change {
+    Change {
+        key: encode_key(key),
+        value: Some(encode_offset(committed, now)),
     }
-    Ok(())
 }
 
 /// Replaces the content of the log by `offsets`, durably. No [`OffsetLog`] may have loaded it. After
@@ -703,17 +674,20 @@ pub(crate) fn replace_stored_offsets(
     let mut entries = Vec::new();
     for (name, number) in &offsets.expired.0 {
         let value = encode_group(GroupRecord::Expired(*number));
-        entries.push((encode_key(&(name.clone(), None)), Some(value)));
+        entries.push(Change {
+            key: encode_key(&(name.clone(), None)),
+            value: Some(value),
+        });
     }
     for (name, group) in &offsets.groups {
         for (partition, committed) in &group.partitions {
-            let key = encode_key(&(name.clone(), Some(partition.clone())));
-            entries.push((key, Some(encode_offset(committed, now))));
+            let key = (name.clone(), Some(partition.clone()));
+            entries.push(offset_change(&key, committed, now));
         }
     }
-    let mut appended = log.all_appended();
-    append_entries(log, entries, &mut appended)?;
-    log.wait_durable(&appended, None).map(drop)
+    let mut log = StateLog::open(log.clone(), Form::Plain)?;
+    log.append(&entries)?;
+    log.sync()
 }
 
 // Kafka's forms, in big-endian: `OffsetCommitKey`, `OffsetCommitValue` 4, `GroupMetadataKey`,

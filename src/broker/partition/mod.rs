@@ -1,17 +1,16 @@
 //! The public handle of a log.
 //!
-//! A partition is a [`Log`] that this process writes, a log that it [follows](follow) while another
-//! process writes, or it is [`Routed`] to the party that gives out its offsets. Nothing below this
-//! module knows of routes, and nothing above it knows where the records are.
+//! A partition is a [`Log`] in this process's directory, or it is [`Routed`] to the party that gives
+//! out its offsets. Nothing below this module knows of routes. Above it, only stream processes ask
+//! which of the two a partition is.
 
-mod keyed;
 mod options;
 mod reader;
 mod routed;
 mod segment;
+mod state_log;
 
 pub(crate) use crate::record::Condition;
-pub(crate) use keyed::{KeyedChecksum, with_repair_advice};
 pub use options::PartitionOptions;
 pub use reader::Reader;
 pub(crate) use reader::TRANSACTION_WAIT;
@@ -21,6 +20,7 @@ pub(crate) use routed::AtEnd;
 pub(crate) use routed::REPLICA_LEVEL;
 pub(crate) use routed::{ROOM_TIMEOUT, Route};
 pub use segment::Segment;
+pub(crate) use state_log::{Change, Form, StateLog, with_repair_advice};
 
 use crate::broker::replication::Done;
 use crate::error::unless;
@@ -77,10 +77,38 @@ pub struct Partition(Target);
 
 #[derive(Clone)]
 enum Target {
+    /// If another process writes the log, its offsets are current only after [`Log::refresh`].
     Local(Arc<Log>),
-    /// Another process writes the log. Its offsets are current only after [`Log::refresh`].
-    Follower(Arc<Log>),
     Routed(Arc<Routed>),
+}
+
+/// What has become of a producer's batch.
+pub(crate) enum Handover {
+    Stored(Appended),
+    /// The batch is on its way to the leader.
+    InFlight,
+    /// The batch is unchanged, because a limit of the broker is reached.
+    NoRoom,
+}
+
+/// The offsets of a log, as far as this process knows.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Bounds {
+    pub(crate) start: u64,
+    /// As [`Partition::last_stable_offset`].
+    pub(crate) stable_end: u64,
+    /// As [`Partition::durable_offset`].
+    pub(crate) durable_end: u64,
+    pub(crate) end: u64,
+}
+
+/// How hard [`Partition::refresh_bounds`] tries to hear from a leader.
+#[derive(Clone, Copy)]
+pub(crate) enum Freshness {
+    /// It waits for the time of an election. After that, a replica stands in for the leader.
+    Recent,
+    /// It waits as long as a read would. Afterwards the bounds cover all acknowledged records.
+    Confirmed,
 }
 
 /// Sizes, offsets and health of a partition at one moment.
@@ -271,7 +299,7 @@ impl Partition {
     #[inline]
     pub fn append_batch(&self, batch: &mut Batch) -> Receipt {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => match store(log, batch, None) {
+            Target::Local(log) => match store(log, batch, None) {
                 Ok(records) => appended(log, log.settings.durability(), records),
                 Err(error) => self.refused(error, Condition::None),
             },
@@ -292,15 +320,13 @@ impl Partition {
         }
         let condition = || expected_end.map_or(Condition::None, Condition::EndsAt);
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => {
-                match store(log, &mut batch, expected_end) {
-                    Ok(records) => {
-                        batch.keep_as_spare();
-                        appended(log, durability, records)
-                    }
-                    Err(error) => self.refused(error, condition()),
+            Target::Local(log) => match store(log, &mut batch, expected_end) {
+                Ok(records) => {
+                    batch.keep_as_spare();
+                    appended(log, durability, records)
                 }
-            }
+                Err(error) => self.refused(error, condition()),
+            },
             Target::Routed(routed) => self.append_routed(routed, &mut batch, condition()),
         }
     }
@@ -332,9 +358,7 @@ impl Partition {
             return Receipt::done(Err(error));
         }
         let own = match &self.0 {
-            Target::Local(log) | Target::Follower(log) => {
-                Receipt::appended((), log.clone(), log.bounds.all_appended())
-            }
+            Target::Local(log) => Receipt::appended((), log.clone(), log.bounds.all_appended()),
             Target::Routed(routed) => routed.flush(),
         };
         own.into_flush(self.unreported().of_receipts.clone())
@@ -364,7 +388,7 @@ impl Partition {
     ///   an open transaction holds back the rest of a committed one: see [`Reader`].
     pub fn read(&self, from: u64) -> Reader {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => Reader::of_log(log, from),
+            Target::Local(log) => Reader::of_log(log, from),
             Target::Routed(routed) => Reader::routed(routed, from),
         }
     }
@@ -418,7 +442,7 @@ impl Partition {
     /// The last record before the first open transaction.
     fn last_stable_record(&self) -> Result<Option<Records>> {
         let routed = match &self.0 {
-            Target::Local(log) | Target::Follower(log) => return lookup::last_record(log),
+            Target::Local(log) => return lookup::last_record(log),
             Target::Routed(routed) => routed,
         };
         let mut tried = None;
@@ -473,9 +497,7 @@ impl Partition {
     #[doc(alias = "offsetsForTimes")]
     pub fn offset_for_time(&self, timestamp: Timestamp) -> Result<Option<u64>> {
         Ok(match &self.0 {
-            Target::Local(log) | Target::Follower(log) => {
-                lookup::first_at(log, timestamp)?.map(|(offset, _)| offset)
-            }
+            Target::Local(log) => lookup::first_at(log, timestamp)?.map(|(offset, _)| offset),
             Target::Routed(routed) => {
                 let offsets = routed.look_up(OffsetQuery::Time(timestamp.as_millis()))?;
                 offsets.found.map(|(offset, _)| offset)
@@ -513,8 +535,7 @@ impl Partition {
     #[doc = example!(end)]
     pub fn log_start_offset(&self) -> u64 {
         match &self.0 {
-            Target::Local(log) => log.bounds.start(),
-            Target::Follower(log) => refreshed(log).bounds.start(),
+            Target::Local(log) => refreshed(log).bounds.start(),
             Target::Routed(routed) => routed.start(),
         }
     }
@@ -529,8 +550,7 @@ impl Partition {
     #[doc = example!(end)]
     pub fn durable_offset(&self) -> u64 {
         match &self.0 {
-            Target::Local(log) => log.bounds.durable(),
-            Target::Follower(log) => refreshed(log).bounds.durable(),
+            Target::Local(log) => refreshed(log).bounds.durable(),
             Target::Routed(routed) => routed.refresh().end,
         }
     }
@@ -546,8 +566,7 @@ impl Partition {
     #[doc = example!(end)]
     pub fn log_end_offset(&self) -> u64 {
         match &self.0 {
-            Target::Local(log) => log.bounds.end(),
-            Target::Follower(log) => refreshed(log).bounds.end(),
+            Target::Local(log) => refreshed(log).bounds.end(),
             Target::Routed(routed) => routed.refresh().end,
         }
     }
@@ -562,8 +581,7 @@ impl Partition {
     #[doc(alias = "LSO")]
     pub fn last_stable_offset(&self) -> u64 {
         match &self.0 {
-            Target::Local(log) => log.bounds.stable_end(Durability::Written),
-            Target::Follower(log) => refreshed(log).bounds.stable_end(Durability::Written),
+            Target::Local(log) => refreshed(log).bounds.stable_end(Durability::Written),
             Target::Routed(routed) => {
                 routed.refresh();
                 routed.readable_end(Isolation::ReadCommitted)
@@ -688,7 +706,7 @@ impl Partition {
                 .ensure_working(&[Activity::Compaction, Activity::Deletion])
         };
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => maintain(log),
+            Target::Local(log) => maintain(log),
             Target::Routed(routed) => routed.with_replica(maintain).map(drop),
         }
     }
@@ -777,8 +795,7 @@ impl Partition {
     /// `Io` or `Corrupt` if a file cannot be read. [`health`](Self::health) works even then.
     pub fn stats(&self) -> Result<PartitionStats> {
         let routed = match &self.0 {
-            Target::Local(log) => return stats(log, self.health()),
-            Target::Follower(log) => {
+            Target::Local(log) => {
                 let stats = stats(log, self.health())?;
                 return follow::ensure_undamaged(log).map(|()| stats);
             }
@@ -813,7 +830,7 @@ impl Partition {
             return Health::default();
         }
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => log.health.snapshot(),
+            Target::Local(log) => log.health.snapshot(),
             Target::Routed(routed) => routed.health(),
         }
     }
@@ -951,7 +968,7 @@ impl Partition {
     /// Appends a batch that is complete. Only the receipt reports an error: no flush repeats it.
     ///
     /// This never waits for a leader, because a marker may come from the task that has to make the
-    /// room. A caller with records calls [`Partition::wait_for_leader`] first.
+    /// room. A caller with records calls [`Partition::wait_for_queue_room`] first.
     pub(crate) fn append_sealed(
         &self,
         mut batch: SealedBatch,
@@ -959,7 +976,7 @@ impl Partition {
         condition: Condition,
     ) -> Receipt {
         let receipt = match &self.0 {
-            Target::Local(log) | Target::Follower(log) => {
+            Target::Local(log) => {
                 let stored = with_room(log, || log.try_append_sealed(&mut batch, condition));
                 log.bounds.wake_stable();
                 stored.map(|records| appended(log, durability, records))
@@ -978,12 +995,10 @@ impl Partition {
     /// By the receipt, as for [`Partition::read`].
     pub(crate) fn fetch(&self, from: u64, limits: FetchLimits) -> Receipt<Fetched> {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => {
-                Receipt::done(log.fetch(from, limits).and_then(|fetched| {
-                    fetched.ensure_within(from, log.bounds.end())?;
-                    Ok(fetched)
-                }))
-            }
+            Target::Local(log) => Receipt::done(log.fetch(from, limits).and_then(|fetched| {
+                fetched.ensure_within(from, log.bounds.end())?;
+                Ok(fetched)
+            })),
             Target::Routed(routed) => routed.fetch(from, limits),
         }
     }
@@ -992,7 +1007,7 @@ impl Partition {
     /// The answer covers all records that were acknowledged before this call.
     pub(crate) fn offsets(&self, query: OffsetQuery, level: Durability) -> Receipt<Offsets> {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => Receipt::done(log.offsets(query, level)),
+            Target::Local(log) => Receipt::done(log.offsets(query, level)),
             Target::Routed(routed) => routed.offsets(query),
         }
     }
@@ -1006,9 +1021,7 @@ impl Partition {
         waker: &Waker,
     ) -> Result<bool> {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => {
-                log.poll_readable(offset, level, isolation, waker)
-            }
+            Target::Local(log) => log.poll_readable(offset, level, isolation, waker),
             Target::Routed(routed) => routed.poll_readable(offset, isolation, waker),
         }
     }
@@ -1036,15 +1049,23 @@ impl Partition {
     }
 }
 
+/// For the search for hanging transactions.
+impl Partition {
+    /// Like [`Partition::open_transactions`], but finds none if a broker of a cluster has no usable
+    /// replica. The leader of the shard searches too.
+    pub(crate) fn known_open_transactions(&self) -> Result<Vec<ProducerDescription>> {
+        match self.open_transactions() {
+            Err(_) if self.is_routed() => Ok(Vec::new()),
+            open => open,
+        }
+    }
+}
+
 /// Opening and closing.
 impl Partition {
     /// The handle of a log in this process's directory.
     pub(crate) fn local(log: Arc<Log>) -> Self {
-        if follow::is_follower(&log) {
-            Self(Target::Follower(log))
-        } else {
-            Self(Target::Local(log))
-        }
+        Self(Target::Local(log))
     }
 
     pub(crate) fn routed(
@@ -1069,7 +1090,7 @@ impl Partition {
     /// Opens the replica of a routed partition, if there is one. Fails if it cannot be read.
     pub(crate) fn ensure_replica_is_usable(&self) -> Result<()> {
         match &self.0 {
-            Target::Local(_) | Target::Follower(_) => Ok(()),
+            Target::Local(_) => Ok(()),
             Target::Routed(routed) => routed.replica().map(drop),
         }
     }
@@ -1077,7 +1098,7 @@ impl Partition {
     /// Changes the settings. They apply to the next append, and to all existing segments.
     pub(crate) fn set_settings(&self, settings: TopicOptions) {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => log.change_settings(settings),
+            Target::Local(log) => log.change_settings(settings),
             Target::Routed(routed) => routed.settings.set(&routed.id.topic, settings),
         }
     }
@@ -1085,8 +1106,8 @@ impl Partition {
     /// Like [`Partition::close`], but returns `false` if the partition was closed before.
     pub(crate) fn close_if_open(&self) -> Result<bool> {
         match &self.0 {
-            Target::Local(log) => log.close(),
-            Target::Follower(log) => follow::close(log).map(|()| true),
+            Target::Local(log) if !self.is_read_only() => log.close(),
+            Target::Local(log) => follow::close(log).map(|()| true),
             // With a closed replica, this broker could not apply the next command.
             Target::Routed(_) => Err(unsupported_in_cluster("is closed with its broker")),
         }
@@ -1096,7 +1117,7 @@ impl Partition {
     /// by its replica or its route, which the caller has to close as well.
     pub(crate) fn abandon(&self) {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => {
+            Target::Local(log) => {
                 log.abandon();
                 log.bounds.wake_all();
             }
@@ -1110,7 +1131,7 @@ impl Partition {
     /// records are lost.
     #[cold]
     pub(crate) fn wait_for_close(&self) {
-        if let Target::Local(log) | Target::Follower(log) = &self.0 {
+        if let Target::Local(log) = &self.0 {
             log.wait_for_close();
         }
     }
@@ -1121,7 +1142,7 @@ impl Partition {
     #[inline]
     pub(crate) fn id(&self) -> &TopicPartition {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => &log.id,
+            Target::Local(log) => &log.id,
             Target::Routed(routed) => &routed.id,
         }
     }
@@ -1129,24 +1150,24 @@ impl Partition {
     #[inline]
     fn shared(&self) -> &Shared {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => &log.shared,
+            Target::Local(log) => &log.shared,
             Target::Routed(routed) => &routed.shared,
         }
     }
 
-    /// The log, if this process writes it. A hot path asks once, and not for each of its checks.
+    /// The log, unless the partition is routed. A hot path asks once, and not for each of its checks.
     #[inline(always)]
     pub(crate) fn local_log(&self) -> Option<&Log> {
         match &self.0 {
             Target::Local(log) => Some(log),
-            Target::Follower(_) | Target::Routed(_) => None,
+            Target::Routed(_) => None,
         }
     }
 
     #[inline]
     fn live_settings(&self) -> &LiveSettings {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => &log.settings,
+            Target::Local(log) => &log.settings,
             Target::Routed(routed) => &routed.settings,
         }
     }
@@ -1154,26 +1175,34 @@ impl Partition {
     #[inline]
     fn monitor(&self) -> &Arc<Monitor> {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => &log.health,
+            Target::Local(log) => &log.health,
             Target::Routed(routed) => &routed.health,
         }
     }
 
     fn unreported(&self) -> &UnreportedErrors {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => &log.unreported,
+            Target::Local(log) => &log.unreported,
             Target::Routed(routed) => &routed.unreported,
         }
     }
 
-    /// Whether appends go to a leader, which gives out their offsets later.
+    /// Whether appends go to a leader, which gives out their offsets later. Only stream processes ask
+    /// this, because they have a protocol of their own for that case.
     #[inline]
-    pub(crate) fn is_replicated(&self) -> bool {
-        cfg!(any(feature = "cluster", feature = "client")) && matches!(self.0, Target::Routed(_))
+    pub(crate) fn is_routed(&self) -> bool {
+        matches!(self.0, Target::Routed(_))
+    }
+
+    /// Whether tombstones may have been removed since `time`, without a reader hearing of it. Apache
+    /// Kafka does not say when it removes them, so that goes by their age.
+    pub(crate) fn may_have_purged_silently(&self, time: Timestamp) -> bool {
+        let age = self.settings().compaction.tombstone_age();
+        self.is_connected() && age.is_some_and(|age| time + age < self.clock().timestamp())
     }
 
     /// Whether this process is only a client of the brokers that have the partition.
-    pub(crate) fn is_connected(&self) -> bool {
+    fn is_connected(&self) -> bool {
         matches!(&self.0, Target::Routed(routed) if routed.is_connected())
     }
 
@@ -1184,7 +1213,7 @@ impl Partition {
     /// Whether the files of the partition are in this process's directory.
     pub(crate) fn has_files(&self) -> bool {
         match &self.0 {
-            Target::Local(_) | Target::Follower(_) => true,
+            Target::Local(_) => true,
             Target::Routed(routed) => !matches!(routed.replica(), Ok(None)),
         }
     }
@@ -1194,20 +1223,15 @@ impl Partition {
     #[inline]
     pub(crate) fn own_log(&self, refusal: &str) -> Result<&Arc<Log>> {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => Ok(log),
+            Target::Local(log) => Ok(log),
             Target::Routed(_) => Err(unsupported_in_cluster(refusal)),
         }
-    }
-
-    #[cfg(test)]
-    pub(crate) fn log(&self) -> &Log {
-        self.own_log("has no log of its own").unwrap()
     }
 
     /// Calls `act` with the log or the replica in this process's directory.
     fn with_log<T>(&self, mut act: impl FnMut(&Arc<Log>) -> Result<T>) -> Result<T> {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => act(log),
+            Target::Local(log) => act(log),
             Target::Routed(routed) => routed.with_required_replica(act),
         }
     }
@@ -1235,7 +1259,7 @@ impl Partition {
 
     /// Whether another process may write to the partition, and this one never does.
     pub(crate) fn is_read_only(&self) -> bool {
-        matches!(self.0, Target::Follower(_))
+        matches!(&self.0, Target::Local(log) if follow::is_follower(log))
     }
 
     /// Whether a record was read from this topic, and not from an earlier one with the same name.
@@ -1258,7 +1282,7 @@ impl Partition {
     /// Reopens an internal log after a failed write, because the user cannot be expected to. A
     /// cluster recovers its replicas by itself.
     pub(crate) fn reopen_if_failed(&self) -> Result<()> {
-        if self.has_failed() && !self.is_replicated() {
+        if self.has_failed() && !self.is_routed() {
             self.reopen()?;
         }
         Ok(())
@@ -1308,27 +1332,29 @@ impl Partition {
         store(self.own_log(STORES_LATER)?, batch, expected_end)
     }
 
-    /// Like [`Partition::store`], but returns `None` at a limit. [`Partition::make_room`] then
-    /// waits until there is room again.
-    #[inline]
+    /// Stores a batch and empties it, if that needs no waiting: neither for room, nor for a leader.
+    /// Otherwise the batch is unchanged. [`Partition::wake_readers`] has to follow.
+    #[inline(always)]
     pub(crate) fn try_store(
-        &self,
-        batch: &mut Batch,
-        expected_end: Option<u64>,
-    ) -> Result<Option<Appended>> {
-        self.own_log(STORES_LATER)?.try_append(batch, expected_end)
-    }
-
-    /// Like [`Partition::try_store`], and compresses the batch.
-    pub(crate) fn try_store_compressed(
         &self,
         batch: &mut Batch,
         compression: Compression,
     ) -> Result<Option<Appended>> {
+        match (&self.0, compression) {
+            (Target::Local(log), Compression::None) => log.try_append(batch, None),
+            (Target::Local(log), _) => self.try_store_compressed(log, batch, compression),
+            (Target::Routed(_), _) => Ok(None),
+        }
+    }
+
+    fn try_store_compressed(
+        &self,
+        log: &Log,
+        batch: &mut Batch,
+        compression: Compression,
+    ) -> Result<Option<Appended>> {
         let mut sealed = self.seal_batch(batch, compression)?;
-        let appended = self
-            .own_log(STORES_LATER)?
-            .try_append_sealed(&mut sealed, Condition::None)?;
+        let appended = log.try_append_sealed(&mut sealed, Condition::None)?;
         Ok(appended.inspect(|_| batch.clear()))
     }
 
@@ -1344,31 +1370,35 @@ impl Partition {
             .seal_batch(self.id(), batch, compression, now)
     }
 
-    /// As [`Log::make_room`].
+    /// Blocks until there may be room again, after [`Handover::NoRoom`].
     #[cold]
     pub(crate) fn make_room(&self) -> Result<()> {
-        self.own_log(STORES_LATER)?.make_room()
+        self.local_log().map_or(Ok(()), Log::make_room)
     }
 
-    /// Sends a batch of a [replicated](Self::is_replicated) partition to its leader, and empties
-    /// it. `done` hears where it was stored. After an error the batch is unchanged.
-    pub(crate) fn send(
+    /// Stores a batch, or sends it to the leader, and empties it. This never waits. After an error
+    /// the batch is unchanged.
+    ///
+    /// `done` is called only before the batch is sent. It returns the receiver of the outcome.
+    pub(crate) fn hand_over(
         &self,
         batch: &mut Batch,
         compression: Compression,
-        done: Arc<dyn Done>,
-    ) -> Result<()> {
-        match &self.0 {
-            Target::Local(_) | Target::Follower(_) => unreachable!("a local log has no leader"),
-            Target::Routed(routed) => routed.send(batch, compression, Condition::None, done),
+        done: impl FnOnce() -> Result<Arc<dyn Done>>,
+    ) -> Result<Handover> {
+        if let Target::Routed(routed) = &self.0 {
+            routed.send(batch, compression, Condition::None, done()?)?;
+            return Ok(Handover::InFlight);
         }
+        let stored = self.try_store(batch, compression)?;
+        Ok(stored.map_or(Handover::NoRoom, Handover::Stored))
     }
 
     /// Blocks while too many records are queued for the leader.
     #[inline]
-    pub(crate) fn wait_for_leader(&self, timeout: Duration) -> Result<()> {
+    pub(crate) fn wait_for_queue_room(&self, timeout: Duration) -> Result<()> {
         match &self.0 {
-            Target::Local(_) | Target::Follower(_) => Ok(()),
+            Target::Local(_) => Ok(()),
             Target::Routed(routed) => routed.wait_for_room(timeout),
         }
     }
@@ -1385,7 +1415,7 @@ impl Partition {
     #[inline]
     pub(crate) fn receipt(&self, durability: Durability, records: Appended) -> Receipt {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => receipt(log, durability, records),
+            Target::Local(log) => receipt(log, durability, records),
             Target::Routed(routed) => Receipt::done(Ok(stored(&routed.id, records))),
         }
     }
@@ -1420,18 +1450,13 @@ impl Partition {
         self.unreported().take()
     }
 
-    /// Counts a producer's batch that is not appended yet, until [`Partition::close_batch`].
-    pub(crate) fn open_batch(&self) {
-        if let Target::Local(log) = &self.0 {
-            log.open_batches.open();
-        }
-    }
-
-    /// Ends [`Partition::open_batch`], after the batch was appended or has failed.
-    pub(crate) fn close_batch(&self) {
-        if let Target::Local(log) = &self.0 {
-            log.open_batches.close();
-        }
+    /// Counts a producer's batch that is not appended yet, as long as the result lives.
+    pub(crate) fn note_lingering(&self) -> Option<LingeringBatch> {
+        let Target::Local(log) = &self.0 else {
+            return None;
+        };
+        log.open_batches.open();
+        Some(LingeringBatch(log.clone()))
     }
 
     /// Whether records that were sent before this call may still appear after the end of the log.
@@ -1440,7 +1465,7 @@ impl Partition {
     /// and recovery may find them.
     pub(crate) fn may_lack_records(&self) -> bool {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => {
+            Target::Local(log) => {
                 !log.open_batches.is_empty()
                     || log.refuses_writes()
                     || log.bounds.held_back_from().is_some()
@@ -1453,7 +1478,7 @@ impl Partition {
     /// As [`DurableLog::wait_durable`].
     pub(crate) fn wait_durable(&self, records: &Appended, waker: Option<&Waker>) -> Result<bool> {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => log.wait_durable(records, waker),
+            Target::Local(log) => log.wait_durable(records, waker),
             Target::Routed(_) => Ok(true),
         }
     }
@@ -1461,7 +1486,7 @@ impl Partition {
     /// Deletes all records before `before`, also in an internal topic.
     pub(crate) fn delete_here(&self, before: u64) -> Result<u64> {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => log.delete_records(before),
+            Target::Local(log) => log.delete_records(before),
             Target::Routed(routed) => routed.delete_records(before),
         }
     }
@@ -1479,13 +1504,37 @@ impl Partition {
 
 /// Offsets and truncations, for readers. A routed partition is never truncated.
 impl Partition {
-    /// The offsets of the log, as far as this process knows. Unlike the public offsets, this never
-    /// waits for the network.
-    pub(crate) fn known_offsets(&self) -> Range<u64> {
+    /// Unlike the public offsets, this never waits for the network.
+    pub(crate) fn bounds(&self) -> Bounds {
         match &self.0 {
-            Target::Local(log) => log.bounds.start()..log.bounds.end(),
-            Target::Follower(log) => refreshed(log).bounds.start()..log.bounds.end(),
-            Target::Routed(routed) => routed.known(),
+            Target::Local(log) => {
+                let bounds = &refreshed(log).bounds;
+                Bounds {
+                    start: bounds.start(),
+                    stable_end: bounds.stable_end(Durability::Written),
+                    durable_end: bounds.durable(),
+                    end: bounds.end(),
+                }
+            }
+            Target::Routed(routed) => {
+                let Range { start, end } = routed.known();
+                Bounds {
+                    start,
+                    stable_end: routed.readable_end(Isolation::ReadCommitted),
+                    // A leader shows only records that a majority has stored.
+                    durable_end: end,
+                    end,
+                }
+            }
+        }
+    }
+
+    /// The known end, for a caller who has read up to `offset`. It is lower only after a truncation.
+    pub(crate) fn end_after_reading(&self, offset: u64) -> u64 {
+        match &self.0 {
+            Target::Local(log) => refreshed(log).bounds.end(),
+            // The records may have been read on a broker that knows more than this one.
+            Target::Routed(routed) => routed.known().end.max(offset),
         }
     }
 
@@ -1501,27 +1550,8 @@ impl Partition {
     /// `Unavailable` if the leader does not respond.
     pub(crate) fn confirmed_end(&self) -> Result<u64> {
         match &self.0 {
-            Target::Local(_) | Target::Follower(_) => Ok(self.log_end_offset()),
+            Target::Local(_) => Ok(self.log_end_offset()),
             Target::Routed(routed) => routed.confirmed_end(),
-        }
-    }
-
-    /// Like [`Partition::durable_offset`], without asking a leader.
-    pub(crate) fn known_durable_offset(&self) -> u64 {
-        match &self.0 {
-            Target::Local(_) | Target::Follower(_) => self.durable_offset(),
-            Target::Routed(routed) => routed.known().end,
-        }
-    }
-
-    /// Like [`Partition::last_stable_offset`], without asking a leader.
-    pub(crate) fn known_stable_offset(&self) -> u64 {
-        match &self.0 {
-            Target::Local(_) | Target::Follower(_) => self.last_stable_offset(),
-            Target::Routed(routed) => {
-                routed.known();
-                routed.readable_end(Isolation::ReadCommitted)
-            }
         }
     }
 
@@ -1533,29 +1563,25 @@ impl Partition {
     /// Where an open transaction stops readers of committed records, as far as this process knows.
     pub(crate) fn held_back_from(&self) -> Option<u64> {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => log.bounds.held_back_from(),
+            Target::Local(log) => log.bounds.held_back_from(),
             Target::Routed(routed) => routed.held_back_from(),
         }
     }
 
-    /// Brings the known offsets of these partitions up to date, as [`Partition::log_end_offset`]
-    /// does. All leaders are asked at the same time.
+    /// Brings the [bounds](Self::bounds) of these partitions up to date. All leaders are asked at the
+    /// same time.
     ///
     /// # Errors
-    /// `Unavailable` if a leader does not respond, and no replica can stand in for it.
-    pub(crate) fn ask_leaders<'a>(partitions: impl IntoIterator<Item = &'a Self>) -> Result<()> {
-        let begin = |partition: &'a Self| match &partition.0 {
-            Target::Local(_) | Target::Follower(_) => None,
-            Target::Routed(routed) => Some((routed, routed.begin_refresh(OffsetQuery::Ends))),
-        };
-        let queries: Vec<_> = partitions.into_iter().filter_map(begin).collect();
-        let mut result = Ok(());
-        for (routed, query) in queries {
-            if routed.finish_refresh(query).is_none() {
-                result = result.and(routed.ensure_replica());
-            }
-        }
-        result
+    /// `Unavailable` if a leader does not respond, unless a replica may stand in for it.
+    pub(crate) fn refresh_bounds<'a>(
+        partitions: impl IntoIterator<Item = &'a Self>,
+        freshness: Freshness,
+    ) -> Result<()> {
+        let routed = partitions.into_iter().filter_map(|it| match &it.0 {
+            Target::Local(_) => None,
+            Target::Routed(routed) => Some(routed),
+        });
+        Routed::refresh_all(&Vec::from_iter(routed), freshness)
     }
 
     /// Moves each offset past the markers and aborted records that it points at in its partition.
@@ -1573,7 +1599,7 @@ impl Partition {
         let mut left = Vec::from_iter(positions);
         left.retain(|(partition, _)| partition.may_have_markers());
         for _ in 0..ROUNDS_MAX {
-            left.retain(|(partition, offset)| **offset < partition.known_offsets().end);
+            left.retain(|(partition, offset)| **offset < partition.bounds().end);
             // Leaders are asked for several partitions at once, but each answer can be large.
             let mut next = Vec::new();
             while !left.is_empty() {
@@ -1603,41 +1629,27 @@ impl Partition {
     fn may_have_markers(&self) -> bool {
         let has_producers = |log: &Log| log.producer_state.is_used();
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => has_producers(log),
+            Target::Local(log) => has_producers(log),
             Target::Routed(routed) => routed
                 .replica()
                 .is_ok_and(|replica| replica.is_none_or(|log| has_producers(&log))),
         }
     }
 
-    /// Like [`Partition::ask_leaders`], but waits as long as a read would, and accepts no replica
-    /// in place of a leader. Afterwards the known offsets cover all acknowledged records.
-    ///
-    /// # Errors
-    /// `Unavailable` if a leader does not respond.
-    pub(crate) fn confirm_offsets<'a>(
-        partitions: impl IntoIterator<Item = &'a Self>,
-    ) -> Result<()> {
-        let begin = |partition: &'a Self| match &partition.0 {
-            Target::Routed(routed) if routed.may_block() => {
-                Some((routed, routed.offsets(OffsetQuery::Ends)))
-            }
-            _ => None,
-        };
-        let queries: Vec<_> = partitions.into_iter().filter_map(begin).collect();
-        for (routed, query) in queries {
-            routed.block_on(&query)?;
-        }
-        Ok(())
-    }
-
     /// Like [`Partition::offsets`], but a replica in this process answers at once, if there is one.
     pub(crate) fn nearest_offsets(&self, query: OffsetQuery) -> Receipt<Offsets> {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => {
-                Receipt::done(log.offsets(query, Durability::Written))
-            }
+            Target::Local(log) => Receipt::done(log.offsets(query, Durability::Written)),
             Target::Routed(routed) => routed.nearest_offsets(query),
+        }
+    }
+
+    /// Waits for a receipt of this partition. For a local log this blocks, so that the calling thread
+    /// does the sync itself. The task of a cluster must not block, and has only routed partitions.
+    pub(crate) async fn wait_for<T: Clone + Unpin>(&self, receipt: Receipt<T>) -> Result<T> {
+        match &self.0 {
+            Target::Local(_) => receipt.wait(),
+            Target::Routed(_) => receipt.await,
         }
     }
 
@@ -1652,7 +1664,7 @@ impl Partition {
     /// All known records of the partition, as if they were one batch.
     pub(crate) fn all_appended(&self) -> Appended {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => log.bounds.all_appended(),
+            Target::Local(log) => log.bounds.all_appended(),
             Target::Routed(routed) => {
                 let known = routed.known();
                 Appended {
@@ -1668,7 +1680,7 @@ impl Partition {
     /// `level`. Unlike the public offsets, this can return an error.
     pub(crate) fn refresh(&self, level: Durability) -> Result<Appended> {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => {
+            Target::Local(log) => {
                 log.refresh()?;
                 let mut records = log.bounds.all_appended();
                 records.next_offset = log.bounds.visible_end(level);
@@ -1681,7 +1693,7 @@ impl Partition {
     /// Unregisters a waker that [`Partition::poll_readable`] has registered.
     pub(crate) fn forget(&self, waker: &Waker) {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => log.bounds.forget(waker),
+            Target::Local(log) => log.bounds.forget(waker),
             Target::Routed(routed) => routed.forget(waker),
         }
     }
@@ -1689,19 +1701,19 @@ impl Partition {
     /// The count of truncations, for [`Partition::has_lost`].
     pub(crate) fn truncations(&self) -> u64 {
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => log.bounds.truncation_count(),
+            Target::Local(log) => log.bounds.truncation_count(),
             Target::Routed(_) => 0,
         }
     }
 
     /// Whether a truncation or a failed sync has removed some of these records.
     pub(crate) fn has_lost(&self, records: &Appended) -> bool {
-        matches!(&self.0, Target::Local(log) | Target::Follower(log) if log.bounds.has_lost(records))
+        matches!(&self.0, Target::Local(log) if log.bounds.has_lost(records))
     }
 
     /// The error for a producer that may have lost records since there were `truncations`.
     pub(crate) fn cut_since(&self, truncations: u64) -> Option<Error> {
-        let (Target::Local(log) | Target::Follower(log)) = &self.0 else {
+        let Target::Local(log) = &self.0 else {
             return None;
         };
         let end = log.bounds.truncations.read().since(truncations)?;
@@ -1709,6 +1721,15 @@ impl Partition {
             Conflict,
             "the log was truncated at offset {end}, perhaps with records that were not flushed"
         ))
+    }
+}
+
+/// See [`Partition::note_lingering`].
+pub(crate) struct LingeringBatch(Arc<Log>);
+
+impl Drop for LingeringBatch {
+    fn drop(&mut self) {
+        self.0.open_batches.close();
     }
 }
 
@@ -1776,7 +1797,9 @@ fn stored(id: &TopicPartition, records: Appended) -> Stored {
 
 /// The log after a refresh. If the refresh fails, the log keeps the offsets that it knew.
 fn refreshed(log: &Log) -> &Log {
-    let _ = log.refresh();
+    if follow::is_follower(log) {
+        let _ = log.refresh();
+    }
     log
 }
 
@@ -1798,7 +1821,7 @@ impl fmt::Debug for Partition {
         let mut fields = formatter.debug_struct("Partition");
         fields.field("id", self.id());
         match &self.0 {
-            Target::Local(log) | Target::Follower(log) => fields
+            Target::Local(log) => fields
                 .field("path", &log.directory.path())
                 .field("end", &log.bounds.end()),
             Target::Routed(routed) => fields.field("end", &routed.noted().end),

@@ -9,6 +9,7 @@
     allow(dead_code, reason = "only a cluster has routes")
 )]
 
+use super::Freshness;
 use crate::broker::replication::{Done, Waiting};
 use crate::record::{Batch, Compression, Condition, Isolation, SealedBatch, TopicPartition};
 use crate::storage::log::{
@@ -322,6 +323,30 @@ impl Routed {
     pub(super) fn refresh(&self) -> Range<u64> {
         self.finish_refresh(self.begin_refresh(OffsetQuery::Ends));
         self.known()
+    }
+
+    /// As [`Partition::refresh_bounds`](super::Partition::refresh_bounds).
+    pub(super) fn refresh_all(all: &[&Arc<Self>], freshness: Freshness) -> Result<()> {
+        let begin = |routed: &&Arc<Self>| match freshness {
+            Freshness::Recent => routed.begin_refresh(OffsetQuery::Ends),
+            Freshness::Confirmed => routed
+                .may_block()
+                .then(|| routed.offsets(OffsetQuery::Ends)),
+        };
+        let queries = Vec::from_iter(all.iter().map(begin));
+        let mut result = Ok(());
+        for (routed, query) in all.iter().zip(queries) {
+            match (freshness, query) {
+                (Freshness::Recent, query) => {
+                    if routed.finish_refresh(query).is_none() {
+                        result = result.and(routed.ensure_replica());
+                    }
+                }
+                (Freshness::Confirmed, Some(query)) => _ = routed.block_on(&query)?,
+                (Freshness::Confirmed, None) => {}
+            }
+        }
+        result
     }
 
     /// Like [`Routed::refresh`], but fails without a response. Returns the end.

@@ -208,10 +208,10 @@ impl Checkpoint {
         loop {
             let found = Self::find_before(log, end);
             // A member on another broker may have stored a snapshot, and deleted what was read.
-            if found.is_ok() || !log.is_replicated() || log.log_end_offset() == end {
+            if found.is_ok() || !log.is_routed() || log.log_end_offset() == end {
                 return found;
             }
-            end = log.known_offsets().end;
+            end = log.bounds().end;
         }
     }
 

@@ -17,13 +17,12 @@ pub(crate) use checkpoint::{
     VERSION,
 };
 
-use crate::broker::partition::{Condition, KeyedChecksum, Partition, with_repair_advice};
+use crate::broker::partition::{Change, Form, Freshness, Partition, StateLog, with_repair_advice};
 use crate::broker::topic::Topic;
 use crate::error::unless;
-use crate::record::{Batch, Compression, Timestamp, TopicPartition};
+use crate::record::{Timestamp, TopicPartition};
 use crate::storage::log::INTERNAL_PREFIX;
 use crate::storage::settings::TopicOptions;
-use crate::sys::receipt::Durability;
 use crate::sys::wait::Watermark;
 use crate::{Cause, ErrorKind, Result};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
@@ -130,9 +129,8 @@ pub(crate) struct Topology {
 #[derive(Default)]
 struct Processes {
     entries: BTreeMap<String, Entry>,
-    /// The offset up to which the definitions were read.
-    end: u64,
-    checksum: KeyedChecksum,
+    /// `None` until the topic exists.
+    log: Option<StateLog>,
 }
 
 struct Entry {
@@ -371,7 +369,7 @@ impl Topology {
             && let Some(log) = definitions_log(topics)?
         {
             // Unlike `lock`, this must not go on without the leader: a writer could be missed.
-            Partition::confirm_offsets([&log])?;
+            Partition::refresh_bounds([&log], Freshness::Confirmed)?;
             processes.read(&log)?;
         }
         let mut writers = Vec::new();
@@ -421,29 +419,55 @@ enum Role {
 
 impl Processes {
     /// Reads the definitions that follow those which are known.
-    fn read(&mut self, log: &Partition) -> Result<()> {
-        let mut checksum = std::mem::take(&mut self.checksum);
-        let read = checksum.read(log, self.end, |record| {
+    fn read(&mut self, partition: &Partition) -> Result<()> {
+        let mut log = self.take_log(partition)?;
+        let read = log.replay(&mut |record| {
             let name = String::from_utf8_lossy(record.key().unwrap_or_default());
             self.set(&name, record.json()?);
-            self.end = record.offset() + 1;
             Ok(())
         });
-        self.checksum = checksum;
+        self.log = Some(log);
         read.map(drop)
+    }
+
+    fn take_log(&mut self, partition: &Partition) -> Result<StateLog> {
+        let open = || StateLog::open(partition.clone(), Form::Checksummed);
+        self.log.take().map_or_else(open, Ok)
+    }
+
+    /// The offset up to which the definitions are known.
+    fn end(&self) -> u64 {
+        self.log.as_ref().map_or(0, |log| log.end().next_offset)
+    }
+
+    /// Appends a definition or its tombstone, and waits until that is durable. In a cluster, this
+    /// fails with `Conflict` if another broker has stored a definition that is not known here.
+    fn write(&mut self, topics: &dyn Topics, name: &str, new: Option<&Definition>) -> Result<()> {
+        let encode = |it| serde_json::to_vec(it).expect("it has only texts and numbers");
+        let change = Change {
+            key: name.into(),
+            value: new.map(encode),
+        };
+        let topic = topics.ensure_internal(DEFINITIONS_TOPIC, TopicOptions::new())?;
+        let log = self.take_log(&topic.partition(0)?)?;
+        // Each definition is synced before it counts, so none that is known here can be lost.
+        self.log.insert(log).write(|log, _| {
+            log.append(&[change])?;
+            log.sync()
+        })
     }
 
     /// Reads the definitions that other brokers have stored, and returns whether there were any. If
     /// the leader does not respond, the replica on this broker has to do.
     fn catch_up(&mut self, topics: &dyn Topics) -> Result<bool> {
-        let end = self.end;
+        let end = self.end();
         if topics.is_replicated()
             && let Some(log) = definitions_log(topics)?
             && log.log_end_offset() > end
         {
             self.read(&log)?;
         }
-        Ok(self.end > end)
+        Ok(self.end() > end)
     }
 
     /// Stores what `change` makes of a definition, if that is another one. `None` stands for none.
@@ -457,12 +481,7 @@ impl Processes {
             let old = self.entries.get(name).map(|it| it.definition.clone());
             let stored = change(old.clone()).and_then(|new| {
                 if new != old {
-                    let encode =
-                        |it| serde_json::to_vec(it).expect("it has only texts and numbers");
-                    let value = new.as_ref().map(encode);
-                    let (key, value) = (name.as_bytes(), value.as_deref());
-                    self.end = write(topics, self.checksum.batch(key, value), self.end)?;
-                    self.checksum.note(key, value);
+                    self.write(topics, name, new.as_ref())?;
                     self.set(name, new);
                 }
                 Ok(())
@@ -486,11 +505,11 @@ impl Processes {
         let checkpoints = topics.find(&checkpoints_topic(name))?;
         let logs = (0..checkpoints.partition_count()).map(|number| checkpoints.partition(number));
         let logs = logs.collect::<Result<Vec<_>>>()?;
-        Partition::confirm_offsets(&logs)?;
+        Partition::refresh_bounds(&logs, Freshness::Confirmed)?;
         let entry = self.entry(name)?;
         for (number, log) in (0..).zip(&logs) {
             let last = entry.progress.entry(number).or_default();
-            if last.end < log.known_offsets().end {
+            if last.end < log.bounds().end {
                 *last = Checkpoint::find_last(log)?;
                 entry.latest = entry.latest.max(last.time.latest);
             }
@@ -623,7 +642,7 @@ impl Processes {
                     logs.push(input.partition(partition)?);
                 }
             }
-            Partition::confirm_offsets(&logs)?;
+            Partition::refresh_bounds(&logs, Freshness::Confirmed)?;
         }
         let latest = self.entry(name)?.latest;
         let task_count = inputs.iter().map(Topic::partition_count).max().unwrap_or(0);
@@ -647,7 +666,7 @@ impl Processes {
                 let is_incomplete = log.may_lack_records();
                 let position = task.inputs.get(input.name());
                 let handled = position.map_or(0, InputPosition::offset);
-                let offsets = log.known_offsets();
+                let offsets = log.bounds();
                 has_records |= is_incomplete || offsets.end > handled.max(offsets.start);
                 *lacks_records |= is_incomplete;
             }
@@ -666,21 +685,6 @@ impl Processes {
 fn definitions_log(topics: &dyn Topics) -> Result<Option<Partition>> {
     let topic = unless(ErrorKind::NotFound, topics.find(DEFINITIONS_TOPIC))?;
     topic.map(|topic| topic.partition(0)).transpose()
-}
-
-/// Appends a definition or its tombstone, waits until that is durable, and returns the new end. In
-/// a cluster, it fails with `Conflict` unless the log ends at `end`.
-fn write(topics: &dyn Topics, mut batch: Batch, end: u64) -> Result<u64> {
-    let topic = topics.ensure_internal(DEFINITIONS_TOPIC, TopicOptions::new())?;
-    let log = topic.partition(0)?;
-    let stored = if log.is_replicated() {
-        let sealed = log.seal_batch(&mut batch, Compression::None)?;
-        log.append_sealed(sealed, Durability::Durable, Condition::EndsAt(end))
-    } else {
-        log.reopen_if_failed()?;
-        log.append_batch(&mut batch)
-    };
-    Ok(stored.wait()?.next_offset())
 }
 
 pub(crate) fn no_process(name: &str) -> crate::Error {

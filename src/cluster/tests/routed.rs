@@ -148,7 +148,7 @@ fn a_seek_to_a_time_after_the_last_record_finds_the_present_end() -> Result<()> 
 fn the_sender_of_a_sealed_batch_decides_how_long_it_waits_for_room() -> Result<()> {
     let (broker, _, _) = consumer()?;
     let log = broker.topic("orders")?.partition(0)?;
-    let full = log.wait_for_leader(Duration::ZERO).unwrap_err();
+    let full = log.wait_for_queue_room(Duration::ZERO).unwrap_err();
     assert_eq!(full.kind(), ErrorKind::BufferFull);
     let sealed = crate::storage::log::producer_state::tests::plain(&[("key", "value")]);
     let sent = log.append_sealed(sealed, Durability::Durable, Condition::None);

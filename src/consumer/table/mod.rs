@@ -2,7 +2,7 @@
 
 mod part;
 
-use crate::broker::partition::{Partition, TRANSACTION_WAIT};
+use crate::broker::partition::{Freshness, Partition, TRANSACTION_WAIT};
 use crate::broker::topic::Topic;
 use crate::broker::typed::TypedTopic;
 use crate::record::RecordRef;
@@ -238,7 +238,7 @@ impl<T: ?Sized> Table<T> {
     }
 
     fn read_round(parts: &mut [Part<T>], update: &mut Update<'_, T>) -> Result<Progress> {
-        Partition::confirm_offsets(parts.iter().map(Part::log))?;
+        Partition::refresh_bounds(parts.iter().map(Part::log), Freshness::Confirmed)?;
         // All waits come first. So a transaction that stays open usually leaves the table as it is.
         let offsets = parts.iter_mut().map(|part| part.wait_for_offsets(update));
         let offsets = offsets.collect::<Result<Vec<_>>>()?;

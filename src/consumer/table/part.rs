@@ -11,7 +11,7 @@
 //! producers pause.
 
 use super::{Decode, Value};
-use crate::broker::partition::{Partition, Reader};
+use crate::broker::partition::{Freshness, Partition, Reader};
 use crate::error::unless;
 use crate::record::{Marker, Outcome, RecordRef, Records, Timestamp, TransactionStep};
 use crate::{Durability, ErrorKind, Result};
@@ -122,7 +122,7 @@ impl<'a, T: ?Sized> Update<'a, T> {
 
 impl<T: ?Sized> Part<T> {
     pub(super) fn new(log: Partition) -> Self {
-        let start = log.known_offsets().start;
+        let start = log.bounds().start;
         let reader = log.read(start);
         let now = log.clock().timestamp();
         Self {
@@ -157,16 +157,11 @@ impl<T: ?Sized> Part<T> {
     }
 
     pub(super) fn begin_update(&mut self) {
-        if self.log.is_connected() {
-            // Apache Kafka does not say when it has removed tombstones. It may have done so if
-            // their time has passed since the last update.
-            let now = self.log.clock().timestamp();
-            let age = self.log.settings().compaction.tombstone_age();
-            if age.is_some_and(|age| self.current_at + age < now) {
-                *self = Self::new(self.log.clone());
-            }
-            self.update_start = now;
+        let now = self.log.clock().timestamp();
+        if self.log.may_have_purged_silently(self.current_at) {
+            *self = Self::new(self.log.clone());
         }
+        self.update_start = now;
         self.covered_to = self.covered_to.max(self.reader.replaced_to());
     }
 
@@ -254,7 +249,7 @@ impl<T: ?Sized> Part<T> {
             if self.pending[index].first_offset >= read_to {
                 // Its records could be read, so its marker is stored by now.
                 read_to = self.reader.next_offset();
-                Partition::confirm_offsets([&self.log])?;
+                Partition::refresh_bounds([&self.log], Freshness::Confirmed)?;
                 markers_end = self.log.refresh(Durability::Written)?.next_offset;
             }
             if self.reader.next_offset() >= markers_end {

@@ -395,17 +395,17 @@ async fn acknowledged_offsets(
         .await
 }
 
-/// Waits until a lone broker shows the records before `offset` that it has, if `level` needs a sync.
+/// Waits until readers at `level` see the records before `offset` that the partition has.
 async fn sync_before(
     call: &Call,
     partition: &Partition,
     level: Durability,
     offset: u64,
 ) -> Answer<()> {
-    if !call.broker().is_replicated()
-        && level == Durability::Durable
-        && let Some(last) = offset.min(partition.log_end_offset()).checked_sub(1)
-        && last >= partition.durable_offset()
+    let bounds = partition.bounds();
+    if level == Durability::Durable
+        && let Some(last) = offset.min(bounds.end).checked_sub(1)
+        && last >= bounds.durable_end
     {
         let mut ends = Ends::default();
         let awaited = (partition.clone(), last, level, Isolation::ReadUncommitted);

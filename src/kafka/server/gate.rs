@@ -5,11 +5,12 @@
 
 use crate::Result;
 use crate::broker::Broker;
+use crate::broker::partition::Change;
 use crate::broker::topic::{ACLS_TOPIC, LOST_ACLS_KEY};
 use crate::consumer::table::Table;
 use crate::kafka::server::access::{Access, Operation, Resource};
 use crate::kafka::server::acl::{Entry, Lists, Verdict};
-use crate::kafka::server::stored::{Change, StoredTable, is_server_topic};
+use crate::kafka::server::stored::{StoredTable, is_server_topic};
 use parking_lot::Mutex;
 use std::sync::Arc;
 

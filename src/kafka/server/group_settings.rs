@@ -5,12 +5,13 @@
 
 use crate::Result;
 use crate::broker::Broker;
+use crate::broker::partition;
 use crate::consumer::table::Table;
 use crate::kafka::protocol::configs::{
     Change, DELETE, SET, SOURCE_DEFAULT, SOURCE_GROUP, Type, entry,
 };
 use crate::kafka::server::codes::Answer;
-use crate::kafka::server::stored::{self, GROUP_SETTINGS_TOPIC, StoredTable};
+use crate::kafka::server::stored::{GROUP_SETTINGS_TOPIC, StoredTable};
 use crate::kafka::server::wire::describe_configs_response::DescribeConfigsResourceResult as Entry;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -157,7 +158,7 @@ impl GroupSettingsStore {
             );
         }
         let value = serde_json::to_vec(&new).expect("numbers fit into JSON");
-        self.table.store(&[stored::Change {
+        self.table.store(&[partition::Change {
             key: group.into(),
             value: (new != defaults).then_some(value),
         }])?;

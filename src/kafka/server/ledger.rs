@@ -10,10 +10,11 @@
 
 use crate::Result;
 use crate::broker::Broker;
+use crate::broker::partition::Change;
 use crate::consumer::table::Table;
 use crate::coordinator::Pool;
 use crate::kafka::server::shares::{Principal, Shares};
-use crate::kafka::server::stored::{Change, OWNERS_TOPIC, StoredTable};
+use crate::kafka::server::stored::{OWNERS_TOPIC, StoredTable};
 use parking_lot::{Condvar, Mutex};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;

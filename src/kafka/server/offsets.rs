@@ -25,7 +25,7 @@ use crate::kafka::server::wire::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
     OffsetFetchRequest, OffsetFetchResponse, StrBytes, to_i32, to_i64,
 };
-use crate::record::{Revision, TopicPartition};
+use crate::record::TopicPartition;
 use crate::storage::log::Purges;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -57,7 +57,7 @@ pub(crate) async fn offset_commit(
                 error_code: code(&prepared),
             }));
             if let Ok((entry, before)) = prepared {
-                records.extend(before.map(|it| (entry.partition.clone(), it)));
+                records.insert(entry.partition.clone(), before);
                 entries.push(entry);
             }
         }
@@ -92,7 +92,7 @@ pub(crate) fn prepare_entry(
     topic: &Topic,
     number: i32,
     sent: SentOffset<'_>,
-) -> Answer<(CommitEntry, Option<LogRecords>)> {
+) -> Answer<(CommitEntry, LogRecords)> {
     let partition = find_partition(call, topic, number)?;
     let metadata = sent.metadata.unwrap_or_default();
     if metadata.len() > METADATA_LEN_MAX {
@@ -104,19 +104,14 @@ pub(crate) fn prepare_entry(
     let Ok(offset) = u64::try_from(sent.offset) else {
         refuse!(OFFSET_OUT_OF_RANGE, "an offset cannot be negative");
     };
-    let (mut revision, mut before) = (Revision::default(), None);
-    // In a cluster, clients see only records that a majority has stored.
-    if !call.broker().is_replicated() {
-        let log = topic.partition(partition.partition).map_err(to_refusal)?;
-        // Kafka takes an offset beyond the end of the log, and tools that copy groups rely on that.
-        let mut records = log.all_appended();
-        records.offset = 0;
-        records.next_offset = records.next_offset.min(offset);
-        revision = log.read(records.next_offset).revision_at(offset);
-        before = Some((log, records));
-    } else if let Ok(log) = topic.open_partition(partition.partition) {
-        revision = log.read(offset).revision_at(offset);
-    }
+    let log = topic
+        .open_partition(partition.partition)
+        .map_err(to_refusal)?;
+    // Kafka takes an offset beyond the end of the log, and tools that copy groups rely on that.
+    let mut records = log.all_appended();
+    records.offset = 0;
+    records.next_offset = records.next_offset.min(offset);
+    let revision = log.read(records.next_offset).revision_at(offset);
     let entry = CommitEntry {
         partition,
         ownership: None,
@@ -127,7 +122,7 @@ pub(crate) fn prepare_entry(
             leader_epoch: sent.leader_epoch.try_into().ok(),
         },
     };
-    Ok((entry, before))
+    Ok((entry, (log, records)))
 }
 
 pub(crate) fn find_partition(call: &Call, topic: &Topic, number: i32) -> Answer<TopicPartition> {

@@ -182,7 +182,7 @@ fn begin_append(
     let is_oldest = numbered.is_some_and(|batch| gaps.note_arrival(batch, &call.client_id));
     let maybe_early = if is_oldest { None } else { numbered };
     let (partition, _) = call.cluster().open(&topic, data.index, -1)?;
-    partition.wait_for_leader(deadline.saturating_duration_since(Instant::now()))?;
+    partition.wait_for_queue_room(deadline.saturating_duration_since(Instant::now()))?;
     let reservation = reserve_decompression(call, bytes)?;
     let mut batch = partition.seal(bytes)?;
     drop(reservation);

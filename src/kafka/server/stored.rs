@@ -3,10 +3,10 @@
 //! So they survive a restart, and all brokers of a cluster have them.
 
 use crate::broker::Broker;
+use crate::broker::partition::{Change, Form, StateLog};
 use crate::broker::topic::{ACLS_TOPIC, USERS_TOPIC, is_for_security};
 use crate::consumer::table::Table;
 use crate::error::unless;
-use crate::record::Record;
 use crate::storage::settings::{Compaction, TopicOptions};
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
@@ -15,20 +15,11 @@ use std::time::Duration;
 pub(crate) const GROUP_SETTINGS_TOPIC: &str = "__kafka_group_settings";
 pub(crate) const OWNERS_TOPIC: &str = "__kafka_owners";
 
-/// So many changes are stored together or not at all. They fit into one batch.
-const BATCH_CHANGES_MAX: usize = 100;
-
 pub(crate) fn is_server_topic(name: &str) -> bool {
     // Some file systems ignore the case of letters.
     [ACLS_TOPIC, GROUP_SETTINGS_TOPIC, OWNERS_TOPIC, USERS_TOPIC]
         .iter()
         .any(|it| name.eq_ignore_ascii_case(it))
-}
-
-/// Sets the value of a key. `None` removes the key.
-pub(crate) struct Change {
-    pub(crate) key: Vec<u8>,
-    pub(crate) value: Option<Vec<u8>>,
 }
 
 /// One such table. Its topic is created by the first write.
@@ -57,21 +48,18 @@ impl StoredTable {
         }
     }
 
-    /// Blocks until the changes are durable.
+    /// As [`StateLog::append`], and blocks until the changes are durable.
     pub(crate) fn store(&self, changes: &[Change]) -> Result<()> {
         let _overdraft = is_for_security(self.name).then(|| self.broker.overdraw_space());
-        for batch in changes.chunks(BATCH_CHANGES_MAX) {
-            let compaction = Compaction::ByKey(Duration::from_secs(86_400));
-            let options = TopicOptions::new().compaction(compaction);
-            let partition = self.broker.ensure_topic(self.name, options)?.partition(0)?;
-            partition.reopen_if_failed()?;
-            let records = batch.iter().map(|Change { key, value }| match value {
-                Some(value) => Record::new(value).key(key),
-                None => Record::tombstone().key(key),
-            });
-            partition.append(records).wait()?;
+        if changes.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let compaction = Compaction::ByKey(Duration::from_secs(86_400));
+        let options = TopicOptions::new().compaction(compaction);
+        let partition = self.broker.ensure_topic(self.name, options)?.partition(0)?;
+        let mut log = StateLog::open(partition, Form::Plain)?;
+        log.append(changes)?;
+        log.sync()
     }
 
     /// Brings the table up to date and reads it. `None` if nothing was ever written.

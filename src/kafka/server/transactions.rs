@@ -263,7 +263,7 @@ pub(crate) async fn txn_offset_commit(
             }));
             if let Ok((entry, before)) = prepared {
                 entries.push(entry);
-                records.extend(before);
+                records.push(before);
             }
         }
         response.topics.push(message!(TxnOffsetCommitResponseTopic {

@@ -6,10 +6,11 @@
 
 use crate::Result;
 use crate::broker::Broker;
+use crate::broker::partition::Change;
 use crate::broker::topic::USERS_TOPIC;
 use crate::consumer::table::Table;
 use crate::kafka::server::scram::{Credential, Hash, secret_bytes};
-use crate::kafka::server::stored::{Change, StoredTable};
+use crate::kafka::server::stored::StoredTable;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 

@@ -982,12 +982,18 @@ mod tests {
                     .wait()
                     .unwrap();
             }
-            log.log().sync().unwrap();
+            log.local_log().unwrap().sync().unwrap();
             log
         });
-        step(deleted.log()).unwrap();
+        step(deleted.local_log().unwrap()).unwrap();
         assert!(
-            deleted.log().shared.compaction.lock().is_some(),
+            deleted
+                .local_log()
+                .unwrap()
+                .shared
+                .compaction
+                .lock()
+                .is_some(),
             "the pass is complete after one step"
         );
         deleted.abandon();
@@ -1009,9 +1015,9 @@ mod tests {
         for _ in 0..200 {
             log.append([Record::new(&[0; 50]).key("tea")]).wait()?;
         }
-        log.log().sync()?;
-        step(log.log())?;
-        let has_pass = || log.log().shared.compaction.lock().is_some();
+        log.local_log().unwrap().sync()?;
+        step(log.local_log().unwrap())?;
+        let has_pass = || log.local_log().unwrap().shared.compaction.lock().is_some();
         assert!(has_pass());
 
         // The retention comes before the compaction, and cannot store the new start.
@@ -1038,7 +1044,8 @@ mod tests {
             if random.u8(..8) == 0 {
                 let mut batches = Vec::new();
                 let copy = |time, copied: BatchRef<'_>| batches.push((time, copied.bytes.to_vec()));
-                from.log()
+                from.local_log()
+                    .unwrap()
                     .read_batches(
                         to.log_end_offset(),
                         FetchLimits::about(random.usize(..1000)),
@@ -1046,7 +1053,8 @@ mod tests {
                     )
                     .unwrap();
                 for (time, batch) in batches {
-                    to.log()
+                    to.local_log()
+                        .unwrap()
                         .append_placed(&mut [&[0; FRAME_LEN], &batch[..]].concat(), Some(time))
                         .unwrap();
                 }
@@ -1056,11 +1064,13 @@ mod tests {
             }
         }
         let copy = |time, copied: BatchRef<'_>| {
-            to.log()
+            to.local_log()
+                .unwrap()
                 .append_placed(&mut [&[0; FRAME_LEN], copied.bytes].concat(), Some(time))
                 .unwrap();
         };
-        from.log()
+        from.local_log()
+            .unwrap()
             .read_batches(to.log_end_offset(), FetchLimits::about(usize::MAX), copy)
             .unwrap();
         assert_eq!(keys(&to), keys(&from));

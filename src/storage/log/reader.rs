@@ -549,7 +549,7 @@ mod tests {
             options.open_with(disk.root(), None)?,
         );
         let mut looks = 0;
-        let result: Result<()> = beside.log().retry_if_files_changed(|| {
+        let result: Result<()> = beside.local_log().unwrap().retry_if_files_changed(|| {
             looks += 1;
             if looks < 5 {
                 log.append([Record::new("a change")]).wait()?;
@@ -577,10 +577,10 @@ mod tests {
         log.append([Record::new("a")]).wait()?;
         log.append([Record::new("b")]).wait()?;
         assert_eq!(beside.log_end_offset(), 2);
-        let (_, last) = lookup::retry_if_log_changed(beside.log(), || {
+        let (_, last) = lookup::retry_if_log_changed(beside.local_log().unwrap(), || {
             let end = beside.log_end_offset();
             log.truncate(1)?;
-            lookup::batch_at(beside.log(), end - 1)
+            lookup::batch_at(beside.local_log().unwrap(), end - 1)
         })?;
         assert_eq!(last, 0);
         Ok(())
@@ -609,7 +609,7 @@ mod tests {
         }
         log.maintain()?;
         clock.advance(2 * hour);
-        lookup::retry_if_log_changed(log.log(), || {
+        lookup::retry_if_log_changed(log.local_log().unwrap(), || {
             log.read(0)
                 .try_for_each(|records| records.and_then(|_| log.maintain()))
         })

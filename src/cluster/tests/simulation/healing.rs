@@ -212,7 +212,8 @@ fn replicas_that_are_damaged_at_different_offsets_repair_each_other() {
         for number in 1..=3 {
             world.entered(number).await.unwrap();
             world.assert_reads_all(number, 1).await;
-            assert_eq!(world.old(number).known_offsets(), 1..RECORD_COUNT + 200);
+            let bounds = world.old(number).bounds();
+            assert_eq!(bounds.start..bounds.end, 1..RECORD_COUNT + 200);
         }
     });
 }
@@ -535,7 +536,7 @@ fn a_damaged_replica_stays_until_its_shard_has_a_majority_without_it() {
         world.entered(2).await.unwrap();
         world.until_healthy().await;
         assert_ne!(world.replica_id(2), old_id);
-        assert_eq!(world.old(2).known_offsets().end, RECORD_COUNT + 1);
+        assert_eq!(world.old(2).bounds().end, RECORD_COUNT + 1);
     });
 }
 
@@ -651,7 +652,7 @@ fn a_command_that_finds_no_room_is_finished_later() {
                 append.await.unwrap();
             }
             let broker = world.broker(2);
-            let end = log.known_offsets().end;
+            let end = log.bounds().end;
             let own = broker.topic("old").unwrap().log(0).unwrap();
             until("broker 2 has the records", || own.bounds.end() == end).await;
             until("it has the topic", || broker.topic("news").is_ok()).await;

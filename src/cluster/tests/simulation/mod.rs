@@ -25,8 +25,7 @@ use self::coverage::{Coverage, Situation, reached};
 use self::forgeries::Forger;
 use self::growth::{Deployment, create_on_all};
 use crate::broker::partition::Partition;
-use crate::broker::replication::CATALOG;
-use crate::broker::replication::{Command, Detached};
+use crate::broker::replication::{CATALOG, Command, Detached};
 use crate::broker::{Broker, BrokerOptions};
 use crate::cluster::backend::{Handle, NodeCell};
 use crate::cluster::codec::Wire;
@@ -1039,7 +1038,7 @@ async fn run(seed: u64) -> Summary {
     let end_of = |number: u32| {
         let ends = (1..=count).map(|broker| {
             let orders = world.broker(broker).topic("orders").unwrap();
-            orders.open_partition(number).unwrap().known_offsets().end
+            orders.open_partition(number).unwrap().bounds().end
         });
         ends.max()
     };
@@ -1874,7 +1873,8 @@ fn a_handle_reads_all_records_while_its_replica_is_replaced() {
         let found = reads::read_to(&mut reader, 11).await;
         assert_eq!(found.iter().flatten().count(), 8);
         until("the new one is there", || handle.has_files()).await;
-        assert_eq!(handle.known_offsets(), 3..11);
+        let bounds = handle.bounds();
+        assert_eq!(bounds.start..bounds.end, 3..11);
         assert_eq!(
             handle
                 .read(3)

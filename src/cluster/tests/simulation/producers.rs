@@ -131,7 +131,8 @@ fn each_batch_is_stored_once_whatever_happens_to_the_brokers() {
             for number in 1..=3 {
                 let log = world.orders_at(number);
                 assert_eq!(offsets(&read_to(&mut log.read(0), end).await), committed);
-                assert_eq!(log.known_offsets(), 0..end);
+                let bounds = log.bounds();
+                assert_eq!(bounds.start..bounds.end, 0..end);
             }
         });
         1
@@ -218,7 +219,7 @@ fn the_leader_aborts_only_the_transactions_that_the_catalog_does_not_know() {
         sleep(20_000).await;
         for number in 1..=3 {
             let log = world.orders_at(number);
-            assert_eq!((log.known_stable_offset(), log.known_offsets().end), (2, 4));
+            assert_eq!((log.bounds().stable_end, log.bounds().end), (2, 4));
         }
     });
 }

@@ -85,7 +85,8 @@ fn offsets_cover_what_another_broker_has_acknowledged() {
         let link = ("3".into(), "2".into());
         world.net.0.lock().slow.insert(link, stuck);
         world.append_to_all("orders", 4).await;
-        assert_eq!(behind.known_offsets(), 0..1);
+        let bounds = behind.bounds();
+        assert_eq!(bounds.start..bounds.end, 0..1);
         let offsets = behind.offsets(OffsetQuery::Ends, Durability::Durable);
         assert_eq!(offsets.await.unwrap().log_end, 5);
         // A reader goes on to the end that was reported.

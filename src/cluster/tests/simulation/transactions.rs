@@ -332,7 +332,7 @@ fn a_transaction_whose_records_were_deleted_is_not_committed() {
             };
             let proposals = world.node(2).context.proposals(2).clone();
             proposals.submit(deletion, Arc::new(Detached)).unwrap();
-            until("they are deleted", || log.known_offsets().start == before).await;
+            until("they are deleted", || log.bounds().start == before).await;
             let broker = world.broker(1);
             let commit = broker.end_transaction(&job.id, producer, Outcome::Committed, None);
             results.push(commit.await.map_err(|error| error.kind()));

@@ -65,7 +65,7 @@ pub(crate) fn marker((id, epoch): (i64, i16), transaction: u32, outcome: Outcome
 }
 
 fn log_of(partition: &Partition) -> &Log {
-    partition.log()
+    partition.local_log().unwrap()
 }
 
 /// Appends without waiting for the disk.
