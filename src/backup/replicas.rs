@@ -76,7 +76,7 @@ impl Replicas {
     /// Stores the copy of the catalog in a backup that has none.
     pub(super) fn install(self, target: &dyn Directory) -> Result<()> {
         let directory = target.create_directory(CLUSTER_DIRECTORY)?;
-        self.catalog.write(directory, self.broker.is_replicated())
+        self.catalog.write(directory, !self.broker.is_read_only())
     }
 }
 

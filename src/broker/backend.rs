@@ -3,10 +3,13 @@
 
 use super::Broker;
 use super::groups::{GroupBackend, OwnGroup};
+use super::reserve::Reserve;
 use super::transactions::{OwnTransactions, TransactionBackend};
 use crate::Result;
-use crate::broker::group::GroupDescription;
+use crate::broker::group::{GroupDescription, Submission};
 use crate::broker::partition::Partition;
+use crate::coordinator::{Command, TransactionCommand};
+use crate::sys::receipt::Receipt;
 
 use crate::broker::topic::{PartitionSource, Topic};
 use crate::storage::settings::TopicOptions;
@@ -20,13 +23,13 @@ use std::sync::Arc;
 pub(crate) trait Backend: PartitionSource {
     /// The names of all topics, in sorted order.
     fn topic_names(&self, broker: &Broker) -> Result<Vec<String>> {
-        broker.stored_topic_names()
+        broker.directory()?.topic_names()
     }
 
     /// # Errors
     /// `NotFound` if there is no topic of this name.
     fn topic(&self, broker: &Broker, name: &str) -> Result<Topic> {
-        broker.stored_topic(name)
+        broker.directory()?.get(name)
     }
 
     /// Finds out whether another process has changed a topic, if [`Backend::topic`] would not.
@@ -68,9 +71,41 @@ pub(crate) trait Backend: PartitionSource {
         &OwnTransactions
     }
 
-    /// Whether the broker has no directory, and is only connected to others.
-    fn is_remote(&self) -> bool {
-        false
+    /// Lets the coordinator in this process apply a command of a transaction. The receipt is done
+    /// when the offsets that it has changed are durable.
+    fn submit_transaction(
+        &self,
+        broker: &Broker,
+        command: TransactionCommand,
+        leader_epoch: Option<u32>,
+    ) -> Receipt<()> {
+        broker.inner.groups.execute(Submission {
+            leader_epoch,
+            ..Command::Transaction(command).into()
+        })
+    }
+
+    /// The space that is kept for the ends of transactions. A cluster needs none, because it refuses
+    /// records before its disks are full.
+    fn reserve<'a>(&self, _: &'a Broker) -> Option<&'a Reserve> {
+        None
+    }
+
+    /// The partitions in which [`Broker::open_transactions`] looks for hanging transactions. In a
+    /// cluster, the leaders of the shards abort these by themselves.
+    fn partitions_to_search(&self, _: &Broker) -> Result<Vec<Partition>> {
+        Ok(Vec::new())
+    }
+
+    /// The topic with the committed offsets, which monitoring tools read. A cluster has none.
+    #[cfg(feature = "kafka")]
+    fn offsets_topic(&self, _: &Broker, _create: bool) -> Result<Option<Topic>> {
+        Ok(None)
+    }
+
+    /// Whether a topic is known to have had no record. Other processes may append at any time.
+    fn is_known_to_be_unused(&self, _: &Topic) -> Result<bool> {
+        Ok(false)
     }
 
     /// Does at once what the backend would otherwise do from time to time.
@@ -90,10 +125,11 @@ pub(crate) trait Backend: PartitionSource {
     /// The leaders as they were a moment ago. This does not wait for the network.
     fn leaders(&self) -> Result<Leaders>;
 
-    /// Tells all brokers where Kafka's clients reach this one. `None`: they do not any more.
+    /// Tells all other brokers where Kafka's clients reach this one. `address` is called only if there
+    /// can be others, and returns `None` if clients do not reach this broker any more.
     #[cfg(feature = "kafka")]
-    fn advertise(&self, _address: Option<String>) -> crate::Receipt<()> {
-        crate::Receipt::done(Ok(()))
+    fn advertise(&self, _address: &dyn Fn() -> Result<Option<String>>) -> Receipt<()> {
+        Receipt::done(Ok(()))
     }
 
     /// The backend as its own type, for modules above it that know more than this trait says.
@@ -102,11 +138,11 @@ pub(crate) trait Backend: PartitionSource {
         None
     }
 
-    /// Waits briefly for the changes that were sent, and disconnects.
+    /// Finishes the changes that have begun, and disconnects. The topics are closed afterwards.
     ///
     /// # Errors
     /// `OutcomeUnknown` if appends or commits have not been applied by then.
-    fn close(&self) -> Result<()>;
+    fn close(&self, broker: &Broker) -> Result<()>;
 
     /// Disconnects without waiting.
     fn leave(&self);
@@ -173,7 +209,7 @@ pub(crate) struct Leadership {
 
 impl Leaders {
     /// The number of a broker that works alone. Tests of Kafka's clients expect it to be 0.
-    const ALONE: u32 = 0;
+    pub(super) const ALONE: u32 = 0;
 
     /// The broker to which Kafka's clients send the requests of groups and transactions.
     ///
@@ -202,56 +238,4 @@ impl Leaders {
         let shard = self.shards.get(&topic.shard_of(partition));
         shard.cloned().unwrap_or_default()
     }
-}
-
-/// The backend of a broker that works alone. Each change is made at once, in its directory.
-pub(super) struct Local;
-
-impl PartitionSource for Local {
-    fn open(&self, topic: &Topic, partition: u32) -> Result<Partition> {
-        topic.log(partition).map(Partition::local)
-    }
-}
-
-impl Backend for Local {
-    fn create_topic(
-        &self,
-        broker: &Broker,
-        name: &str,
-        id: u128,
-        options: TopicOptions,
-    ) -> Result<Topic> {
-        broker.create_locally(name, id, options)
-    }
-
-    fn alter_topic(&self, broker: &Broker, topic: &Topic, change: Alteration<'_>) -> Result<()> {
-        broker.alter_locally(topic, change)
-    }
-
-    fn delete_topic(&self, broker: &Broker, name: &str) -> Result<()> {
-        broker.delete_locally(name)
-    }
-
-    fn leaders(&self) -> Result<Leaders> {
-        Ok(Leaders {
-            this_broker: Leaders::ALONE,
-            brokers: vec![Leaders::ALONE],
-            controller: Some(Leaders::ALONE),
-            // There is no catalog, so it has no entries.
-            quorum: vec![QuorumMember {
-                broker: Leaders::ALONE,
-                has_vote: true,
-                log_end: Some(0),
-                silent_for: Some(std::time::Duration::ZERO),
-            }],
-            quorum_committed: Some(0),
-            ..Leaders::default()
-        })
-    }
-
-    fn close(&self) -> Result<()> {
-        Ok(())
-    }
-
-    fn leave(&self) {}
 }

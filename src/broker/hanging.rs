@@ -99,17 +99,11 @@ impl Broker {
     pub(super) fn list_own_transactions(&self) -> Result<Vec<OpenTransaction>> {
         self.ensure_groups_to_view()?;
         let mut open = Vec::new();
-        if self.is_replicated() {
-            self.inner.groups.barrier()?.wait()?;
-        } else {
-            let names = self.topics()?;
-            for topic in names.iter().flat_map(|name| self.find_topic(name)) {
-                for log in (0..topic.partition_count()).flat_map(|it| topic.open_partition(it)) {
-                    let producers = log.open_transactions().into_iter().flatten();
-                    open.extend(producers.map(|producer| (log.clone(), producer)));
-                }
-            }
+        for log in self.backend().partitions_to_search(self)? {
+            let producers = log.open_transactions().into_iter().flatten();
+            open.extend(producers.map(|producer| (log.clone(), producer)));
         }
+        self.coordinator_barrier().wait()?;
         let list_known = |all: &Transactions| {
             open.retain(|(log, producer)| is_hanging(all, log.id(), producer));
             Vec::from_iter(all.unfinished().map(|(id, known)| OpenTransaction {
@@ -198,10 +192,9 @@ impl Broker {
             self.read_transactions(|all| open.retain(|it| is_hanging(all, log.id(), it)))
         };
         keep_hanging(&mut open)?;
-        if !open.is_empty() && self.is_replicated() {
-            // The catalog of this broker may be behind the partition.
-            let barrier = self.inner.groups.barrier()?;
-            barrier.await?;
+        if !open.is_empty() {
+            // In a cluster, the catalog of this broker may be behind the partition.
+            self.coordinator_barrier().await?;
             keep_hanging(&mut open)?;
         }
         for producer in open {

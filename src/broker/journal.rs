@@ -13,7 +13,7 @@ use std::sync::Arc;
 impl Broker {
     /// Replays what a crash has left in the journal. This comes before any partition is opened.
     pub(super) fn open_journal(&self) -> Result<()> {
-        let (directory, shared) = (&self.inner.directory, &self.inner.shared);
+        let (directory, shared) = (self.files()?, &self.inner.shared);
         if self.is_read_only() {
             let view = JournalView::read(directory.clone())?;
             // The records in the partitions' own files can still be read.
@@ -44,7 +44,7 @@ impl Broker {
     }
 
     fn replay_journal(&self) -> Result<Arc<Store>> {
-        let directory = &self.inner.directory;
+        let directory = self.files()?;
         let find = |key: &PartitionKey| match find_partition(&**directory, key) {
             // A deletion on a full disk leaves no note, so it may still be unfinished.
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -62,7 +62,7 @@ impl Broker {
     /// # Errors
     /// `Corrupt` if the journal is damaged, because records may be missing then.
     pub(crate) fn journal_overlays(&self) -> Result<BTreeMap<(u128, u32), Arc<dyn Directory>>> {
-        let (directory, shared) = (&self.inner.directory, &self.inner.shared);
+        let (directory, shared) = (self.files()?, &self.inner.shared);
         let view = shared.with_files(|| JournalView::read(directory.clone()))?;
         view.damage.clone().map_or(Ok(()), Err)?;
         let mut overlays = BTreeMap::new();

@@ -1,24 +1,22 @@
 //! The broker: a directory of topics, the groups, and the two background threads.
 //!
-//! Each operation on records and groups is a plain function. Producers, consumers and other front
-//! ends call the same ones:
-//!
-//! ```text
-//!     describe and change topics      Broker::topics, topic, create_topic, alter_topic, delete_topic; Topic::options
-//!     append a batch                  Partition::append_batch
-//!     read from an offset             Partition::read
-//!     wait for an offset              Partition::poll_readable
-//!     find an offset by time          Partition::offset_for_time
-//!     join and poll a group, commit   Member, Group
-//! ```
+//! The methods here check names, options and safeguards. Then they call the [`Backend`], which knows
+//! whether the broker works alone, belongs to a cluster, or is only connected to others.
 
 mod aborts;
 mod backend;
+#[cfg(feature = "cluster")]
+mod catalog;
+mod directory;
 pub(crate) mod group;
 mod groups;
 mod hanging;
 mod journal;
+mod local;
+mod local_transactions;
+mod options;
 pub(crate) mod partition;
+mod processes;
 #[cfg(feature = "client")]
 mod remote;
 mod replicated;
@@ -42,6 +40,7 @@ pub(crate) use backend::QuorumMember;
 pub(crate) use backend::{Backend, Leaders};
 pub(crate) use groups::{GroupBackend, Membership};
 pub use hanging::OpenTransaction;
+pub use options::BrokerOptions;
 #[cfg(any(feature = "cluster", feature = "client"))]
 pub(crate) use replicated::WeakBroker;
 pub(crate) use replicated::{CATALOG_COPY, CLUSTER_DIRECTORY, Peers};
@@ -56,378 +55,33 @@ use crate::broker::partition::{Partition, PartitionStats};
 use crate::coordinator::TopicFacts;
 use crate::error::{Reason, unless};
 use crate::record::TopicPartition;
-use crate::storage::log::{Cleanup, Shared, SharedOptions};
-use crate::storage::settings::{Compaction, TopicDefinition, TopicOptions};
+use crate::storage::log::Shared;
+use crate::storage::settings::TopicOptions;
 use crate::sys::clock::Clock;
-use crate::sys::disk::{Directory, Lock, RealDirectory, WriteMode};
+use crate::sys::disk::{Directory, Lock};
 use crate::sys::health::{Activity, Health, Monitor};
 use crate::sys::receipt::Receipt;
 
-use crate::broker::topic::name::NewNames;
-use crate::broker::topic::{PartitionSource, Removal, Topic, UNNAMED, check_name, deletion};
+use crate::broker::topic::{PartitionSource, Removal, Topic, check_name};
 use crate::broker::topology::Topology;
-use crate::sys::schedule::{self, Alarm, Maintenance, Schedule, Work};
+use crate::sys::schedule::{Alarm, Maintenance, Schedule, Work};
 use crate::sys::wait::Watermark;
 use crate::{Cause, Error, ErrorKind, Result};
-use backend::Local;
+use directory::{OpenTopics, TopicDirectory, closed};
 use fastrand::Rng;
-use parking_lot::{Condvar, Mutex, MutexGuard};
-use replicated::ViewedCluster;
-use retention::{Sweep, UnreadRecords};
+use local::Local;
+use local_transactions::LocalTransactions;
+use parking_lot::Mutex;
+use retention::Sweep;
 use safeguards::{Safeguards, refuse_internal};
-use std::collections::BTreeMap;
-use transactions::LocalTransactions;
 
-use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 /// A directory has this file while a backup to it is not usable.
 pub(crate) const UNFINISHED_BACKUP: &str = "~backup-unfinished";
-
-const OFFSETS_SEGMENT_BYTES_MAX: u64 = 256 << 10;
-
-/// The options with which a broker is opened.
-///
-/// ```
-/// use annals::{BrokerOptions, Clock, Maintenance, Timestamp, TopicOptions};
-/// use std::time::Duration;
-///
-/// // A test without threads, in which time passes when the test says so.
-/// let clock = Clock::manual(Timestamp::from_millis(0));
-/// let broker = BrokerOptions::new().clock(clock.clone()).maintenance(Maintenance::Manual).open_in_memory()?;
-/// broker.create_topic("orders", TopicOptions::new())?;
-/// clock.advance(Duration::from_secs(60));
-/// broker.maintain();
-/// # Ok::<(), annals::Error>(())
-/// ```
-#[derive(Clone, Debug, Default)]
-pub struct BrokerOptions {
-    pub(crate) shared: SharedOptions,
-    /// `None`: offsets do not expire.
-    offsets_retention: Option<Duration>,
-    /// The other brokers, if this one is not alone.
-    pub(crate) peers: Option<Arc<dyn Peers>>,
-}
-
-impl BrokerOptions {
-    /// The default options, which [`Broker::open`] uses.
-    ///
-    #[doc = example!()]
-    /// let broker = BrokerOptions::new().open_in_memory()?;
-    /// assert!(broker.topics()?.is_empty());
-    #[doc = example!(end)]
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    setters! {
-        /// Limits the disk space of all topics together, in bytes.
-        ///
-        /// The default is no limit.
-        ///
-        /// At the limit, the oldest complete files are deleted, also before their retention is
-        /// over. The retention `Forever` keeps them. If there is nothing to delete, appends fail
-        /// with [`NoSpace`](ErrorKind::NoSpace).
-        ///
-        /// The end of a transaction may exceed the limit by up to 1 MiB.
-        ///
-        /// Each partition takes 20 KiB more for its metadata. To count their files, all partitions
-        /// are opened together with the broker. Files that cannot be read are not counted. If the
-        /// oldest file cannot be deleted, that of another partition is deleted. After the `Broker`
-        /// is dropped, all files still count, but only partitions in use delete any.
-        ///
-        /// In a cluster, each broker limits its own replicas, and the Raft logs do not count. What
-        /// one broker deletes is deleted in all replicas. It begins at 7/8 of the limit, because the
-        /// records that are on their way can exceed it for a moment.
-        ///
-        #[doc = setter_example!()]
-        /// let broker = Broker::options().disk_bytes_max(100_000).open_in_memory()?;
-        /// let log = broker.create_topic("videos", TopicOptions::new())?.partition(0)?;
-        /// assert_eq!(log.append([Record::new(&[0; 200_000])]).wait().unwrap_err().kind(), ErrorKind::NoSpace);
-        #[doc = example!(end)]
-        disk_bytes_max: u64 => shared.limits.disk_bytes_max;
-
-        /// How many bytes may wait for a sync.
-        ///
-        /// The default is 512 MiB.
-        ///
-        /// At 3/4 of this limit, the background thread begins to sync. Above the limit, an append
-        /// waits for the disk, whatever its durability is.
-        ///
-        #[doc = setter_example!()]
-        /// // On a slow memory card, a small limit keeps each sync short.
-        /// let broker = Broker::options().unsynced_bytes_max(8 << 20).open_in_memory()?;
-        #[doc = example!(end)]
-        unsynced_bytes_max: u64 => shared.limits.unsynced_bytes_max;
-
-        /// How many partitions keep a file open.
-        ///
-        /// The default is half of the files that the process may open.
-        ///
-        /// There can be any number of partitions: the one that was not used for the longest time is
-        /// closed, and opened again when it is needed.
-        ///
-        #[doc = setter_example!()]
-        /// let broker = Broker::options().open_files_max(10).maintenance(Maintenance::Manual).open_in_memory()?;
-        /// let devices = broker.create_topic("devices", TopicOptions::new().partitions(20))?;
-        /// for number in 0..20 {
-        ///     devices.partition(number)?.append([Record::new("online")]).wait()?;
-        /// }
-        /// assert!(!devices.partition(0)?.stats()?.is_open);
-        #[doc = example!(end)]
-        open_files_max: usize => shared.limits.open_files_max;
-
-        /// How long a group without members keeps its committed offsets.
-        ///
-        /// By default offsets never expire: they stay until their group or their topic is deleted.
-        /// Set this if the program makes up new names for its groups, for example at each start.
-        ///
-        /// It applies to all groups of the broker. A group whose offsets have expired begins at its
-        /// [`start_at`](crate::ConsumerOptions::start_at) again, and so repeats or skips records.
-        /// Its next consumer finds this out by
-        /// [`offsets_have_expired`](crate::Consumer::offsets_have_expired).
-        ///
-        /// A consumer that uses `assign` is no member. Its offsets are kept for this time after its
-        /// last commit, even while it still runs. In a cluster, the leader of the catalog takes the
-        /// longest time of the brokers that it has heard from since its start.
-        ///
-        #[doc = setter_example!()]
-        /// // Each visitor of a web page gets a group of its own.
-        /// let broker = Broker::options().offsets_retention(Duration::from_secs(86_400)).open_in_memory()?;
-        #[doc = example!(end)]
-        #[doc(alias = "offsets.retention.minutes")]
-        offsets_retention: Duration => offsets_retention;
-
-        /// How files are written.
-        ///
-        /// The default is [`WriteMode::Automatic`]. [`BrokerOptions::open_in`] ignores this option,
-        /// and uses the mode of the directory.
-        ///
-        #[doc = setter_example!(path)]
-        /// // Slower, but the process survives if another program truncates a file.
-        /// let broker = Broker::options().write_mode(WriteMode::SystemCalls).open(&path)?;
-        #[doc = example!(end)]
-        write_mode: WriteMode => shared.write_mode;
-
-        /// Whether background threads do delayed work, such as syncs and retention.
-        ///
-        /// The default is [`Maintenance::Background`]: two threads at most.
-        ///
-        #[doc = setter_example!()]
-        /// let broker = Broker::options().maintenance(Maintenance::Manual).open_in_memory()?;
-        /// broker.maintain(); // in the main loop of the program
-        #[doc = example!(end)]
-        maintenance: Maintenance => shared.maintenance;
-
-        /// The source of time.
-        ///
-        /// The default is the clock of the system.
-        ///
-        #[doc = setter_example!()]
-        /// let noon = Timestamp::from_millis(12 * 3_600_000);
-        /// let broker = Broker::options().clock(Clock::manual(noon)).open_in_memory()?;
-        /// let log = broker.create_topic("orders", TopicOptions::new())?.partition(0)?;
-        /// log.append([Record::new("42")]).wait()?;
-        /// assert_eq!(log.read(0).next().unwrap()?.first().unwrap().timestamp(), noon);
-        #[doc = example!(end)]
-        clock: Clock => shared.clock;
-
-        /// Makes all random numbers the same in each run.
-        ///
-        /// The default is another seed for each broker.
-        ///
-        /// This is for simulations. Topics with the same random numbers can be confused, so each
-        /// start needs a seed of its own.
-        ///
-        #[doc = setter_example!()]
-        /// let run = || Broker::options().seed(7).open_in_memory()?.create_topic("orders", TopicOptions::new());
-        /// assert_eq!(run()?.id(), run()?.id());
-        #[doc = example!(end)]
-        seed: u64 => shared.seed;
-    }
-
-    /// Opens the broker at `path`, and creates the directory if it is missing.
-    ///
-    #[doc = example!(path)]
-    /// let broker = Broker::options().disk_bytes_max(10 << 30).open(&path)?;
-    /// assert!(path.is_dir());
-    #[doc = example!(end)]
-    ///
-    /// # Errors
-    /// As for [`Broker::open`].
-    pub fn open(self, path: impl AsRef<Path>) -> Result<Broker> {
-        let directory = RealDirectory::create(path)?.write_mode(self.shared.write_mode);
-        self.open_in(Arc::new(directory))
-    }
-
-    /// Opens the broker in a [`Directory`], for example on a simulated disk.
-    ///
-    #[doc = example!()]
-    /// let disk = SimDisk::new(1);
-    /// Broker::options().open_in(disk.root())?.create_topic("orders", TopicOptions::new())?;
-    /// let restarted = Broker::options().open_in(disk.after_power_cut().root())?;
-    /// assert_eq!(restarted.topics()?, ["orders"]);
-    #[doc = example!(end)]
-    ///
-    /// # Errors
-    /// As for [`Broker::open`].
-    pub fn open_in(self, directory: Arc<dyn Directory>) -> Result<Broker> {
-        refuse_others(&*directory)?;
-        self.check_peers(&*directory)?;
-        let lock = schedule::lock(&*directory, self.shared.maintenance)?;
-        // A killed process may have created or deleted a topic without syncing the directory. A
-        // power cut could still undo that.
-        directory.sync()?;
-        let mut failures = Vec::new();
-        // The creation or the deletion of a topic may have been interrupted. If cleaning up fails,
-        // the next start tries it again.
-        let names = directory.names()?;
-        let has_transactions = names.iter().any(|name| name == TRANSACTIONS_TOPIC);
-        for name in names {
-            if name.starts_with(UNNAMED) {
-                failures.extend(deletion::remove_unnamed(&*directory, &name, usize::MAX).err());
-            } else if let Some(topic) = deletion::noted_topic(&name) {
-                failures.extend(deletion::finish(&*directory, topic).err());
-            }
-        }
-        failures.extend(directory.remove_leftovers().err());
-        let is_alone = self.peers.is_none();
-        let broker = self.open_with(directory, Some(lock))?;
-        for error in failures {
-            broker.monitor().failed_once(Activity::Deletion, &error);
-        }
-        if is_alone {
-            if has_transactions {
-                broker.recover_transactions();
-            }
-            broker.watch_for_hanging();
-        }
-        broker.monitor().send_events();
-        Ok(broker)
-    }
-
-    /// Opens a new broker in memory, for tests.
-    ///
-    /// Its records are gone when it is dropped.
-    ///
-    #[doc = example!()]
-    /// let broker = Broker::options().open_in_memory()?;
-    /// assert!(broker.topics()?.is_empty());
-    #[doc = example!(end)]
-    ///
-    /// # Errors
-    /// `Io` if the background thread cannot be started. With the option `cluster`, also the errors
-    /// that are listed there.
-    #[cfg(feature = "sim")]
-    pub fn open_in_memory(self) -> Result<Broker> {
-        let disk = crate::sys::disk::SimDisk::new(self.shared.seed.unwrap_or(0));
-        self.open_in(disk.root())
-    }
-
-    /// Opens the broker at `path` for reading.
-    ///
-    #[doc = example!(path)]
-    /// Broker::open(&path)?.create_topic("orders", TopicOptions::new())?;
-    /// let viewer = Broker::options().open_files_max(16).open_read_only(&path)?;
-    /// assert_eq!(viewer.topics()?, ["orders"]);
-    #[doc = example!(end)]
-    ///
-    /// # Errors
-    /// As for [`Broker::open_read_only`].
-    pub fn open_read_only(self, path: impl AsRef<Path>) -> Result<Broker> {
-        self.open_read_only_in(Arc::new(RealDirectory::open(path)?))
-    }
-
-    /// Opens the broker in a [`Directory`] for reading, for example on a simulated disk.
-    ///
-    #[doc = example!(disk)]
-    /// let writer = Broker::options().open_in(disk.root())?;
-    /// writer.create_topic("orders", TopicOptions::new())?;
-    /// assert_eq!(Broker::options().open_read_only_in(disk.root())?.topics()?, ["orders"]);
-    #[doc = example!(end)]
-    ///
-    /// # Errors
-    /// As for [`Broker::open_read_only`].
-    pub fn open_read_only_in(mut self, directory: Arc<dyn Directory>) -> Result<Broker> {
-        refuse_others(&*directory)?;
-        self.shared.lacks_writer = directory.is_unlocked();
-        self.open_with(directory, None)
-    }
-
-    pub(crate) fn open_with(
-        mut self,
-        directory: Arc<dyn Directory>,
-        lock: Option<Lock>,
-    ) -> Result<Broker> {
-        if self.peers.is_some() {
-            self.shared.cleanup = Cleanup::External;
-        }
-        let shared = Shared::start(self.shared, lock)?;
-        let inner = Inner::new(directory, shared, self.offsets_retention);
-        let broker = Broker { inner };
-        // In a cluster, the log of a shard does the same for its partitions.
-        if self.peers.is_none() {
-            broker.open_journal()?;
-        } else {
-            broker.retire_journal()?;
-        }
-        let unread = UnreadRecords::new(Arc::downgrade(&broker.inner), broker.upkeep().clone());
-        let on_deletion =
-            move |partition: &TopicPartition, offsets| unread.note(partition, offsets);
-        broker
-            .inner
-            .shared
-            .on_deletion
-            .get_or_init(|| Box::new(on_deletion));
-        // A cluster opens all partitions of a replica when it verifies them.
-        if !broker.is_read_only() && self.peers.is_none() {
-            broker.inner.sweep.start(broker.upkeep());
-        }
-        if broker.inner.shared.limits_space() && !broker.is_read_only() {
-            broker
-                .topics()?
-                .iter()
-                .for_each(|name| broker.count_space(name));
-            if let Err(error) = broker.offsets_partition(false) {
-                broker.monitor().failed_once(Activity::Open, &error);
-            }
-        }
-        broker.note_viewed_cluster()?;
-        if let Some(peers) = self.peers {
-            peers.join(&broker)?;
-        }
-        Ok(broker)
-    }
-}
-
-/// Fails if the directory holds something else than topics.
-fn refuse_others(directory: &dyn Directory) -> Result<()> {
-    let names = directory.names()?;
-    // A topic may have one of these names, too, but a topic is a directory.
-    let has_file = |name: &str| {
-        names.iter().any(|other| other == name) && directory.open_directory(name).is_err()
-    };
-    if has_file(UNFINISHED_BACKUP) {
-        let path = directory.path().to_owned();
-        return Err(Cause::UnfinishedBackup { path }.into());
-    }
-    let path = directory.path().display();
-    if has_file("topic") {
-        bail!(
-            InvalidInput,
-            "{path} is a topic: open the directory above it"
-        );
-    }
-    if has_file("state") {
-        bail!(
-            InvalidInput,
-            "{path} is a single partition: open it with `Partition::open`"
-        );
-    }
-    Ok(())
-}
 
 /// A directory of topics, with the groups that read them.
 ///
@@ -454,21 +108,16 @@ pub struct Broker {
 }
 
 struct Inner {
-    directory: Arc<dyn Directory>,
+    /// That of the directory, or the addresses of the brokers to which this one is connected.
+    path: PathBuf,
     shared: Arc<Shared>,
     /// Set before the broker is handed out, unless it is [`Local`].
     backend: OnceLock<Arc<dyn Backend>>,
-    /// Set if this process only reads, and the writer is in a cluster.
-    viewed_cluster: OnceLock<Arc<ViewedCluster>>,
-    topics: Mutex<Topics>,
-    /// Notified when a name is no longer reserved.
-    released: Condvar,
-    /// A lower bound for how many more topics can be created. At 0, the topics are counted again.
-    topics_left: AtomicUsize,
-    new_names: NewNames,
-    /// The creation of a topic has failed, but its directory may exist without being synced. So the
-    /// broker's directory is synced before a topic is opened.
-    has_unsure_topic: AtomicBool,
+    topics: Arc<OpenTopics>,
+    /// `None` if the broker is only connected to others.
+    directory: Option<TopicDirectory>,
+    /// This process only reads, and the writer is in a cluster.
+    views_cluster: AtomicBool,
     /// Set if a topic could not be read for a group, to try it again.
     retry: Mutex<Alarm>,
     groups: Arc<Groups>,
@@ -479,21 +128,22 @@ struct Inner {
     #[cfg(feature = "kafka")]
     server_stats: OnceLock<Arc<dyn std::any::Any + Send + Sync>>,
     topology: Topology,
-    /// 1 when the broker is closed. Changed under the lock of `topics`.
-    closed: Watermark,
 }
 
 impl Inner {
     fn new(
-        directory: Arc<dyn Directory>,
+        path: PathBuf,
+        files: Option<Arc<dyn Directory>>,
         shared: Arc<Shared>,
         offsets_retention: Option<Duration>,
     ) -> Arc<Self> {
         let retention = offsets_retention.unwrap_or(Duration::MAX);
+        let topics = OpenTopics::new(shared.clone());
         Arc::new_cyclic(|this| Self {
             sweep: Sweep::new(this.clone()),
             transactions: LocalTransactions::new(this.clone()),
-            directory,
+            path,
+            directory: files.map(|files| TopicDirectory::new(files, topics.clone())),
             groups: Groups::new(
                 this.clone(),
                 shared.timer.clone(),
@@ -502,18 +152,13 @@ impl Inner {
             ),
             shared,
             backend: OnceLock::new(),
-            viewed_cluster: OnceLock::new(),
-            topics: Mutex::default(),
+            views_cluster: AtomicBool::new(false),
+            topics,
             aborts: AbortsById::default(),
             #[cfg(feature = "kafka")]
             server_stats: OnceLock::new(),
             topology: Topology::default(),
-            released: Condvar::new(),
-            topics_left: AtomicUsize::new(0),
-            new_names: NewNames::default(),
-            has_unsure_topic: AtomicBool::new(false),
             retry: Mutex::default(),
-            closed: Watermark::default(),
         })
     }
 }
@@ -539,8 +184,7 @@ impl group::Topics for Weak<Inner> {
     }
 
     fn possible_names(&self) -> Option<std::collections::HashSet<String>> {
-        let inner = self.upgrade()?;
-        let names = inner.shared.with_files(|| inner.directory.names()).ok()?;
+        let names = self.upgrade()?.directory.as_ref()?.file_names().ok()?;
         Some(names.into_iter().collect())
     }
 
@@ -552,32 +196,6 @@ impl group::Topics for Weak<Inner> {
     fn coordinator_epoch(&self) -> Option<u32> {
         let inner = self.upgrade()?;
         Broker { inner }.coordinator_epoch()
-    }
-}
-
-/// The topics that were used since the broker was opened. `None`: a thread is creating or deleting
-/// the topic, and only that thread may open it.
-type Topics = BTreeMap<String, Option<Topic>>;
-
-/// The exclusive right to create or delete the topic with this name. Other threads that need the
-/// name wait until this is dropped.
-struct Reservation<'a> {
-    inner: &'a Inner,
-    name: &'a str,
-    /// The topic that has this name afterwards.
-    created: Option<Topic>,
-}
-
-impl Drop for Reservation<'_> {
-    fn drop(&mut self) {
-        let mut topics = self.inner.topics.lock();
-        // The topic is published and its name released in one step, because another thread may
-        // reserve the name to delete the topic as soon as it is visible.
-        match self.created.take() {
-            Some(topic) => topics.insert(self.name.to_owned(), Some(topic)),
-            None => topics.remove(self.name),
-        };
-        self.inner.released.notify_all();
     }
 }
 
@@ -674,14 +292,6 @@ impl Broker {
         self.backend().create_topic(self, name, id, options)
     }
 
-    fn create_locally(&self, name: &str, id: u128, options: TopicOptions) -> Result<Topic> {
-        let topic = self.create_here(name, &TopicDefinition::new(id, options), Self::TOPICS_MAX);
-        if topic.is_ok() || self.inner.has_unsure_topic.load(Relaxed) {
-            self.update_groups();
-        }
-        topic
-    }
-
     /// Returns the topic, and creates it if there is none.
     ///
     /// An existing topic is never changed: that is what [`alter_topic`](Self::alter_topic) is for.
@@ -776,23 +386,6 @@ impl Broker {
         self.backend().topic_names(self)
     }
 
-    fn stored_topic_names(&self) -> Result<Vec<String>> {
-        let mut names = self
-            .inner
-            .shared
-            .with_files(|| self.inner.directory.names())?;
-        names.retain(|name| refuse_own(name).is_ok());
-        names.sort_unstable();
-        let mut topics = self.lock_topics()?;
-        // Other files and directories are no topics.
-        names.retain(|name| !matches!(self.find_locked(name, &mut topics), Ok(None)));
-        if self.is_read_only() {
-            // Another process may have deleted some. Their files would stay open here.
-            topics.retain(|name, _| name == OFFSETS_TOPIC || names.binary_search(name).is_ok());
-        }
-        Ok(names)
-    }
-
     /// Changes the options of a topic. They survive a power cut when this returns.
     ///
     /// `change` gets the present options. It must not call the broker, because a deletion of the
@@ -848,32 +441,6 @@ impl Broker {
         self.backend().alter_topic(self, &topic, Box::new(change))
     }
 
-    fn alter_locally(
-        &self,
-        topic: &Topic,
-        change: impl FnOnce(TopicOptions) -> Result<TopicOptions>,
-    ) -> Result<()> {
-        let name = topic.name();
-        let add_to_groups = |added| {
-            self.loaded_groups()?
-                .add_partitions(name, topic.id(), added)
-        };
-        let count_before = topic.partition_count();
-        let result = topic.alter(change, add_to_groups);
-        self.inner.sweep.revisit(name, self.upkeep());
-        let added = count_before..topic.partition_count();
-        let members = self.update_groups_silently();
-        if !added.is_empty() {
-            // A group may have started meanwhile without the new partitions. It needs their offsets
-            // before its members are woken.
-            if let Err(error) = add_to_groups(added) {
-                self.monitor().failed_once(Activity::Commit, &error);
-            }
-        }
-        members.deliver();
-        result
-    }
-
     /// Deletes a topic, its records, and the offsets that groups committed for it.
     ///
     /// Producers, partitions and consumers with assigned partitions fail from then on. Members of
@@ -901,75 +468,25 @@ impl Broker {
         self.backend().delete_topic(self, name)
     }
 
-    fn delete_locally(&self, name: &str) -> Result<()> {
-        let topic_id = self.remove_topic(name, Removal::AtOnce)?;
-        let forgotten = self
-            .loaded_groups()
-            .and_then(|groups| groups.forget_topic(name, topic_id));
-        // The deletion has succeeded, even if the broker was closed since. Leftover offsets do no
-        // harm, because they carry the id of the deleted topic.
-        unless(ErrorKind::Closed, forgotten).map(drop)
-    }
-
-    /// Deletes a topic, but not what groups have committed for it. Returns its id.
+    /// Deletes a topic in the directory, but not what groups have committed for it. Returns its id.
     fn remove_topic(&self, name: &str, removal: Removal) -> Result<u128> {
-        self.check_writable()?;
-        let mut topics = self.lock_topics_for(name)?;
-        let found = match self.find_locked(name, &mut topics) {
-            Err(error) if error.kind() == ErrorKind::Corrupt => Some(
-                Topic::damaged(&*self.inner.directory, name, &self.inner.shared).ok_or(error)?,
-            ),
-            found => found?,
-        };
-        let Some(topic) = found else {
-            let _reservation = self.reserve(name, topics);
-            // An earlier deletion may have failed before it was durable.
-            let finished = deletion::finish(&*self.inner.directory, name);
-            let synced = self.inner.directory.sync();
-            let was_deleted = finished?;
-            synced?;
-            if was_deleted {
-                crate::broker::topic::erase_from_journal(&self.inner.shared, name, None);
-            }
-            return Err(no_topic(name));
-        };
-        let reservation = self.reserve(name, topics);
+        let directory = self.directory()?;
+        let (topic, reservation) = directory.reserve_for_deletion(name)?;
         // Members of groups lose the partitions first, so that they get no errors from them.
         let members = self.update_groups_silently();
-        let deleted = topic.delete(&*self.inner.directory, removal);
+        let deleted = topic.delete(&*directory.files, removal);
         drop(reservation);
         // The members are woken only now, because a waker may need the reserved name.
         members.deliver();
-        topic
-            .open_logs()
-            .iter()
-            .for_each(|log| log.bounds.wake_all());
+        for log in topic.open_logs() {
+            log.bounds.wake_all();
+        }
         if deleted.is_err() {
             // The topic may still exist. Then its files count, and the members go on.
-            self.count_space(name);
+            directory.count_space(name);
             self.update_groups();
         }
         deleted.map(|()| topic.id())
-    }
-
-    /// Opens all partitions of a topic if the space is limited. The limit counts their files, and
-    /// may delete the oldest records of any.
-    fn count_space(&self, name: &str) {
-        if !self.inner.shared.limits_space() {
-            return;
-        }
-        // The limit works without the files that cannot be read.
-        let report = |error: Error| {
-            if error.kind() != ErrorKind::NotFound {
-                self.monitor().failed_once(Activity::Open, &error);
-            }
-        };
-        match self.find_topic(name) {
-            Ok(topic) => (0..topic.partition_count())
-                .filter_map(|partition| topic.log(partition).err())
-                .for_each(report),
-            Err(error) => report(error),
-        }
     }
 
     /// The figures of each partition that was used since the broker was opened.
@@ -1098,50 +615,21 @@ impl Broker {
     pub fn close(&self) -> Result<()> {
         let inner = &*self.inner;
         self.check_process()?;
-        if inner.closed.get() > 0 {
+        if self.closed().get() > 0 {
             return Ok(());
         }
-        if self.is_replicated() {
-            // Lingering batches have to be sent while the cluster is still connected. Closing the
-            // timer ends their linger.
-            self.timer().close();
-            self.timer().run_all();
-        } else if !self.is_read_only() {
-            // Store the commits that a full disk has refused earlier. If the disk is still full,
-            // that does not make the close fail.
-            if let Err(error) = inner.groups.store_unstored() {
-                self.monitor().failed_once(Activity::Commit, &error);
-            }
-            // The same for transactions, whose offsets the next start would publish again.
-            if let Err(error) = self.sync_transaction("") {
-                self.monitor().failed_once(Activity::Commit, &error);
-            }
-            inner.sweep.last_step(self);
-        }
-        let left = self.backend().close();
-        // Not `lock_topics`, which would fail if another thread has closed the broker meanwhile.
-        let mut topics = inner.topics.lock();
-        if inner.closed.get() > 0 {
-            // Another thread has begun to close it meanwhile.
+        let left = self.backend().close(self);
+        let Some(open) = inner.topics.close() else {
+            // Another thread has begun to close the broker meanwhile.
             return Ok(());
-        }
-        // Set before the wait, so that no further creation or deletion begins.
-        inner.closed.set(1);
-        inner
-            .released
-            .wait_while(&mut topics, |topics| topics.values().any(Option::is_none));
-        let open = std::mem::take(&mut *topics);
-        // Wakers and the remaining background work may need this lock.
-        drop(topics);
-        inner.closed.wake();
+        };
         self.timer().close();
         self.upkeep().close();
         self.timer().run_all();
         self.upkeep().run_all();
         // The committed offsets come last, because they are stored after their records.
         let (offsets, others): (Vec<_>, Vec<_>) = open
-            .into_values()
-            .flatten()
+            .into_iter()
             .partition(|topic| topic.name() == OFFSETS_TOPIC);
         let result = others
             .iter()
@@ -1152,6 +640,31 @@ impl Broker {
         inner.shared.lock.iter().for_each(Lock::release);
         self.monitor().send_events();
         result
+    }
+
+    /// Sends the batches that linger, and lets no later one linger. A backend calls this before it
+    /// disconnects.
+    #[cfg(any(feature = "cluster", feature = "client"))]
+    pub(crate) fn end_linger(&self) {
+        self.timer().close();
+        self.timer().run_all();
+    }
+
+    /// # Errors
+    /// `Unsupported` if the broker is only connected to others.
+    fn directory(&self) -> Result<&TopicDirectory> {
+        self.inner.directory.as_ref().ok_or_else(|| {
+            let addresses = self.inner.path.display();
+            error!(
+                Unsupported,
+                "this needs a data directory, and the broker is only connected to {addresses}"
+            )
+        })
+    }
+
+    /// The files of the [directory](Self::directory).
+    fn files(&self) -> Result<&Arc<dyn Directory>> {
+        Ok(&self.directory()?.files)
     }
 
     fn backend(&self) -> &dyn Backend {
@@ -1168,27 +681,6 @@ impl Broker {
 
     pub(crate) fn aborts(&self) -> &AbortsById {
         &self.inner.aborts
-    }
-
-    /// Tells a topic how to open its partitions. Committed offsets are always in the directory.
-    fn connect_topic(&self, topic: &Topic) {
-        let Inner {
-            backend,
-            viewed_cluster,
-            ..
-        } = &*self.inner;
-        let source: Arc<dyn PartitionSource> = match (backend.get(), viewed_cluster.get()) {
-            _ if topic.name() == OFFSETS_TOPIC => return,
-            (Some(backend), _) => backend.clone(),
-            (None, Some(viewed)) => viewed.clone(),
-            (None, None) => return,
-        };
-        topic.set_source(source);
-    }
-
-    /// As [`Backend::is_remote`].
-    pub(crate) fn is_remote(&self) -> bool {
-        self.backend().is_remote()
     }
 
     /// As [`Backend::barrier`].
@@ -1222,19 +714,19 @@ impl Broker {
     /// Whether a topic was opened or created since the start. This does not look at the disk.
     #[cfg(feature = "kafka")]
     pub(crate) fn is_topic_open(&self, name: &str) -> Result<bool> {
-        Ok(matches!(self.lock_topics()?.get(name), Some(Some(_))))
+        self.inner.topics.contains(name)
     }
 
     /// As [`Backend::advertise`].
     #[cfg(feature = "kafka")]
-    pub(crate) fn advertise(&self, address: Option<String>) -> Receipt<()> {
+    pub(crate) fn advertise(&self, address: &dyn Fn() -> Result<Option<String>>) -> Receipt<()> {
         self.backend().advertise(address)
     }
 
     /// The path of the broker's directory.
     #[cfg(feature = "kafka")]
     pub(crate) fn path(&self) -> &Path {
-        self.inner.directory.path()
+        &self.inner.path
     }
 
     /// Fails if `create_topic` would refuse this name.
@@ -1247,37 +739,9 @@ impl Broker {
         Ok(())
     }
 
-    /// Locks the open topics.
-    fn lock_topics(&self) -> Result<MutexGuard<'_, Topics>> {
-        // Checked before locking as well, because in a forked child the lock may be held for ever.
-        self.check()?;
-        let topics = self.inner.topics.lock();
-        self.check()?;
-        Ok(topics)
-    }
-
-    /// Locks the open topics, after waiting until no other thread creates or deletes this one.
-    fn lock_topics_for(&self, name: &str) -> Result<MutexGuard<'_, Topics>> {
-        let mut topics = self.lock_topics()?;
-        self.inner
-            .released
-            .wait_while(&mut topics, |topics| matches!(topics.get(name), Some(None)));
-        self.check()?;
-        Ok(topics)
-    }
-
-    fn reserve<'a>(&'a self, name: &'a str, mut topics: MutexGuard<'_, Topics>) -> Reservation<'a> {
-        topics.insert(name.to_owned(), None);
-        Reservation {
-            inner: &self.inner,
-            name,
-            created: None,
-        }
-    }
-
     /// The topics that are in use. This does not look at the disk.
     pub(crate) fn open_topics(&self) -> Result<Vec<Topic>> {
-        Ok(self.lock_topics()?.values().flatten().cloned().collect())
+        self.inner.topics.all()
     }
 
     /// Like [`Broker::topic`], but without a sync. A power cut may take back the last change of its
@@ -1285,104 +749,6 @@ impl Broker {
     pub(crate) fn find_topic(&self, name: &str) -> Result<Topic> {
         refuse_own(name)?;
         self.backend().topic(self, name)
-    }
-
-    fn stored_topic(&self, name: &str) -> Result<Topic> {
-        self.find_locked(name, &mut *self.lock_topics_for(name)?)?
-            .ok_or_else(|| no_topic(name))
-    }
-
-    /// Finds a topic. One that is being created or deleted counts as missing.
-    fn find_locked(&self, name: &str, topics: &mut Topics) -> Result<Option<Topic>> {
-        if let Some(topic) = topics.get(name) {
-            // If this broker only reads, another process may have changed the topic.
-            if !self.is_read_only()
-                || matches!(topic, Some(topic) if topic.refresh(&*self.inner.directory)?)
-            {
-                return Ok(topic.clone());
-            }
-            topics.remove(name);
-        }
-        let topic = unless(
-            ErrorKind::NotFound,
-            Topic::open(&*self.inner.directory, name, &self.inner.shared),
-        )?;
-        if topic.is_some() && self.inner.has_unsure_topic.load(Relaxed) {
-            self.inner
-                .shared
-                .with_files(|| self.inner.directory.sync())?;
-        }
-        topic.iter().for_each(|topic| self.connect_topic(topic));
-        Ok(topic.and_then(|topic| topics.entry(name.to_owned()).or_insert(Some(topic)).clone()))
-    }
-
-    /// Creates a topic in the directory of this broker. The groups are not told.
-    fn create_here(
-        &self,
-        name: &str,
-        definition: &TopicDefinition,
-        topics_max: usize,
-    ) -> Result<Topic> {
-        self.check_writable()?;
-        let mut topics = self.lock_topics_for(name)?;
-        if self.find_locked(name, &mut topics)?.is_some() {
-            bail!(AlreadyExists, "there is a topic {name}");
-        }
-        let mut reservation = self.reserve(name, topics);
-        let Inner {
-            shared,
-            directory,
-            new_names,
-            ..
-        } = &*self.inner;
-        // In a cluster, the catalog has checked the name.
-        let claim = || shared.with_files(|| new_names.claim(&**directory, name));
-        let _claim = (!self.is_replicated()).then(claim).transpose()?;
-        // Avoid listing the directory. With many topics, that takes longer than the creation.
-        let is_free = self
-            .inner
-            .directory
-            .open_read_only(name)
-            .is_err_and(|error| error.kind() == ErrorKind::NotFound);
-        if !is_free
-            || self
-                .inner
-                .topics_left
-                .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
-                .is_err()
-        {
-            let names = self
-                .inner
-                .shared
-                .with_files(|| self.inner.directory.names())?;
-            if names.iter().any(|other| other == name)
-                && self.inner.directory.open_directory(name).is_err()
-            {
-                bail!(InvalidInput, "{name} is a file, and no topic");
-            }
-            if names.len() >= topics_max {
-                return Err(too_many_topics());
-            }
-            self.inner
-                .topics_left
-                .store(Self::TOPICS_MAX.saturating_sub(names.len() + 1), Relaxed);
-        }
-        let topic = Topic::create(&*self.inner.directory, name, definition, &self.inner.shared);
-        let is_gone = || {
-            self.inner
-                .directory
-                .open_directory(name)
-                .is_err_and(|error| error.kind() == ErrorKind::NotFound)
-        };
-        if topic
-            .as_ref()
-            .is_err_and(|error| error.kind() != ErrorKind::InvalidInput && !is_gone())
-        {
-            self.inner.has_unsure_topic.store(true, Relaxed);
-        }
-        topic.iter().for_each(|topic| self.connect_topic(topic));
-        reservation.created = topic.as_ref().ok().cloned();
-        topic
     }
 }
 
@@ -1421,7 +787,7 @@ impl Broker {
         let mut group = self.loaded_groups()?.describe(name, |partition| {
             let topic = match &*partition.topic {
                 // Kafka's clients can read it, and a pattern such as `.*` matches it.
-                OFFSETS_TOPIC => self.stored_topic(OFFSETS_TOPIC)?,
+                OFFSETS_TOPIC => self.directory()?.get(OFFSETS_TOPIC)?,
                 other => self.find_topic(other)?,
             };
             Ok((topic.id(), topic.open_partition(partition.partition)))
@@ -1475,45 +841,31 @@ impl Broker {
         Ok(&self.inner.groups)
     }
 
-    /// The partition with the committed offsets. It is created for the first commit.
+    /// The partition with the committed offsets in the directory. It is created for the first commit.
     pub(crate) fn offsets_partition(&self, create: bool) -> Result<Option<Partition>> {
-        let topic = self.offsets_topic(create)?;
+        let topic = self.directory()?.offsets_topic(create)?;
         topic.map(|topic| topic.partition(0)).transpose()
     }
 
-    /// The topic of that partition, which [`Broker::topic`] and [`Broker::topics`] hide.
+    /// As [`Backend::offsets_topic`].
+    #[cfg(feature = "kafka")]
     pub(crate) fn offsets_topic(&self, create: bool) -> Result<Option<Topic>> {
-        let mut topic =
-            self.find_locked(OFFSETS_TOPIC, &mut *self.lock_topics_for(OFFSETS_TOPIC)?)?;
-        if topic.is_none() && create {
-            let compaction = Compaction::ByKey(Duration::from_secs(86_400));
-            let options = TopicOptions::new()
-                .segment_bytes_max(OFFSETS_SEGMENT_BYTES_MAX)
-                .compaction(compaction);
-            let id = self.inner.shared.random.lock().u128(1..);
-            let created = self.create_here(
-                OFFSETS_TOPIC,
-                &TopicDefinition::new(id, options),
-                usize::MAX,
-            );
-            topic = match unless(ErrorKind::AlreadyExists, created)? {
-                // Another thread has been faster.
-                None => Some(self.stored_topic(OFFSETS_TOPIC)?),
-                created => created,
-            };
-        }
-        Ok(topic)
+        self.backend().offsets_topic(self, create)
+    }
+
+    /// As [`Groups::barrier`].
+    pub(crate) fn coordinator_barrier(&self) -> Receipt<()> {
+        self.inner.groups.barrier()
     }
 
     /// What a group has to know of a topic. `None`: there is no such topic, or it cannot be read.
     pub(crate) fn topic_facts(&self, name: &str) -> Option<TopicFacts> {
         check_name(name).ok()?;
-        let mut topics = self.lock_topics().ok()?;
         // If it is being created or deleted, the groups are told when that is done.
-        let topic = self.find_locked(name, &mut topics);
-        drop(topics);
+        let topic = self.directory().ok()?.find_without_waiting(name);
         match &topic {
             Ok(_) => {}
+            Err(_) if self.check().is_err() => {}
             Err(error) if error.is_permanent() => self.monitor().failed_once(Activity::Open, error),
             Err(error) => {
                 self.monitor().failed(Activity::Open, error);
@@ -1544,12 +896,7 @@ impl Broker {
     /// Fails if the broker was closed, or in a forked child.
     #[inline]
     pub(crate) fn check(&self) -> Result<()> {
-        self.inner.shared.check()?;
-        if self.inner.closed.get() == 0 {
-            Ok(())
-        } else {
-            Err(closed())
-        }
+        self.inner.topics.check()
     }
 
     /// Fails if the broker is open for reading only.
@@ -1560,7 +907,7 @@ impl Broker {
     /// Fails in a forked child, where the locks of the parent's other threads stay held for ever.
     pub(crate) fn check_process(&self) -> Result<()> {
         self.inner.shared.check().or_else(|error| {
-            if self.inner.closed.get() > 0 {
+            if self.closed().get() > 0 {
                 Ok(())
             } else {
                 Err(error)
@@ -1603,7 +950,7 @@ impl Broker {
 
     /// 1 when the broker is closed.
     pub(crate) fn closed(&self) -> &Watermark {
-        &self.inner.closed
+        &self.inner.topics.closed
     }
 }
 
@@ -1619,17 +966,8 @@ fn refuse_own(name: &str) -> Result<()> {
     check_name(name)
 }
 
-#[cold]
-fn closed() -> Error {
-    error!(Closed, "the broker was closed")
-}
-
 pub(crate) fn too_many_topics() -> Error {
     error!(TooLarge, "a broker has up to {} topics", Broker::TOPICS_MAX)
 }
 
-fn no_topic(name: &str) -> Error {
-    error!(NotFound, "there is no topic {name}").because(Reason::UnknownTopicOrPartition)
-}
-
-debug!(Broker, |broker| path: broker.inner.directory.path());
+debug!(Broker, |broker| path: broker.inner.path);

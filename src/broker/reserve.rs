@@ -19,7 +19,7 @@ const STEP_LEN: u64 = 8 << 10;
 
 /// The file that keeps the space.
 #[derive(Default)]
-pub(super) struct Reserve {
+pub(crate) struct Reserve {
     /// Whether the file is known to have its whole length. It changes only under this lock.
     is_filled: Mutex<bool>,
 }
@@ -63,12 +63,15 @@ impl Broker {
     where
         F: Future<Output = Result<()>>,
     {
-        let (shared, directory) = (&self.inner.shared, &*self.inner.directory);
-        let release = || self.inner.transactions.reserve.release(directory);
+        let shared = &self.inner.shared;
+        let Some(reserve) = self.backend().reserve(self) else {
+            return write().await;
+        };
+        let release = || reserve.release(&**self.files()?);
         let mut overdraft = None;
         loop {
             let error = match write().await {
-                Err(error) if error.kind() == ErrorKind::NoSpace && !self.is_replicated() => error,
+                Err(error) if error.kind() == ErrorKind::NoSpace => error,
                 result => return result,
             };
             if overdraft.is_none() {

@@ -125,8 +125,7 @@ impl Sweep {
         let mut left = self.left.lock();
         if left.is_none() {
             // `Broker::topics` would read the settings of all topics at once.
-            let inner = &broker.inner;
-            let names = inner.shared.with_files(|| inner.directory.names())?;
+            let names = broker.directory()?.file_names()?;
             let topics = names
                 .into_iter()
                 .filter(|name| super::refuse_own(name).is_ok());

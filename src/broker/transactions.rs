@@ -12,119 +12,31 @@
 //! ```
 //!
 //! Steps 3 to 5 can be repeated, also by several threads or brokers at once. The caller who has
-//! made the decision takes them. If that caller fails, the timers take over: those of this module
-//! on a broker that works alone, and those of the catalog's leader in a cluster.
+//! made the decision takes them. If that caller fails, the timers take over: those of
+//! `local_transactions.rs` on a broker that works alone, and those of the catalog's leader in a cluster.
 //!
 //! The functions are `async`, because the task of a cluster must not block. On a broker that works
 //! alone they block instead, so that the calling thread does the syncs itself.
 
-use super::reserve::Reserve;
-use super::transaction_log::{TRANSACTIONS_TOPIC, TransactionLog};
-use super::{Broker, Inner, OpenTransaction};
-use crate::broker::partition::{Condition, Partition, with_repair_advice};
-use crate::broker::topology::Topics;
+use super::{Broker, OpenTransaction};
+use crate::broker::partition::{Condition, Partition};
 use crate::coordinator::{
-    Command, Commit, Init, Origin, ProducerEpoch, Status, TransactionAction, TransactionCommand,
-    TransactionKey, TransactionState, TransactionTimers, Transactions, replaced_producer,
+    Commit, Init, Origin, ProducerEpoch, Status, TransactionAction, TransactionCommand,
+    TransactionKey, TransactionState, Transactions, replaced_producer,
 };
 use crate::error::{Reason, unless};
 use crate::record::{Marker, Outcome, SealedBatch, TopicPartition};
 use crate::storage::log::OffsetQuery;
 use crate::sys::health::Activity;
-use crate::sys::receipt::{Durability, Receipt};
-use crate::sys::schedule::{Alarm, Work};
+use crate::sys::receipt::Durability;
 use crate::sys::wait::block_on;
 use crate::{ErrorKind, Result};
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
 /// How often a new producer ends the transaction of an old one that keeps opening new ones.
 const INIT_ATTEMPTS_MAX: usize = 10;
-/// The pause before the timers try their work again after an error.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// The longest time between two searches for hanging transactions.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The log and the timers of transactions, if the broker works alone.
-///
-/// The lock order is `log`, `timers`, the coordinator.
-pub(super) struct LocalTransactions {
-    broker: Weak<Inner>,
-    /// `None` until it is needed, and was read.
-    log: Mutex<Option<TransactionLog>>,
-    /// The directory has transactions that the coordinator does not know yet.
-    is_unread: AtomicBool,
-    timers: Mutex<Timers>,
-    pub(super) reserve: Reserve,
-}
-
-#[derive(Default)]
-struct Timers {
-    deadlines: TransactionTimers,
-    alarm: Alarm,
-    /// The last run has failed, so the broker's health shows a fault.
-    has_failed: bool,
-}
-
-impl LocalTransactions {
-    pub(super) fn new(broker: Weak<Inner>) -> Arc<Self> {
-        Arc::new(Self {
-            broker,
-            log: Mutex::default(),
-            is_unread: AtomicBool::new(false),
-            timers: Mutex::default(),
-            reserve: Reserve::default(),
-        })
-    }
-
-    /// Ends the transactions that are overdue or hanging.
-    fn maintain(&self, broker: &Broker, now: Duration) -> Result<()> {
-        broker.load_transactions()?;
-        let mut timers = self.timers.lock();
-        let groups = &broker.inner.groups;
-        let overdue = groups.read_transactions(|all| timers.deadlines.take_overdue(all, now));
-        drop(timers);
-        let mut result = Ok(());
-        for (id, key) in &overdue {
-            result = result.and(block_on(broker.end_overdue_transaction(id, *key)));
-        }
-        result.and(broker.abort_all_hanging())
-    }
-}
-
-impl Work for LocalTransactions {
-    fn run(self: Arc<Self>) {
-        let Some(broker) = self.broker.upgrade().map(|inner| Broker { inner }) else {
-            return;
-        };
-        if broker.check().is_err() {
-            return;
-        }
-        let now = broker.clock().now();
-        self.timers.lock().alarm.clear_if_due(now);
-        let result = self.maintain(&broker, now);
-        let mut timers = self.timers.lock();
-        let had_failed = std::mem::replace(&mut timers.has_failed, result.is_err());
-        let next = match result {
-            Ok(()) => {
-                let deadline = timers.deadlines.next_deadline().unwrap_or(Duration::MAX);
-                deadline.min(now + SEARCH_INTERVAL)
-            }
-            Err(_) => now + RETRY_DELAY,
-        };
-        timers.alarm.set(broker.upkeep(), next, &self);
-        drop(timers);
-        if had_failed || result.is_err() {
-            broker.monitor().observe(Activity::Commit, &result);
-        }
-    }
-}
-
 /// What a transactional producer in this process needs of its coordinator. All calls may block.
 pub(crate) trait TransactionBackend: Send + Sync {
     /// As [`Broker::init_transactional_id`].
@@ -248,93 +160,6 @@ impl TransactionBackend for OwnTransactions {
 
 /// The way to the coordinator, and to the disk.
 impl Broker {
-    /// Reads the transactions of the last process, and ends those that nobody else will end.
-    pub(super) fn recover_transactions(&self) {
-        let local = &self.inner.transactions;
-        local.is_unread.store(true, Ordering::Release);
-        // After an error, the timers try again and report it.
-        let unfinished = self.read_transactions(|all| {
-            Vec::from_iter(all.unfinished().map(|(id, it)| (id.clone(), it.clone())))
-        });
-        for (id, transaction) in unfinished.into_iter().flatten() {
-            if !self.can_resume(&transaction)
-                && let Err(error) = block_on(self.abort_or_finish(&id, transaction.key()))
-            {
-                self.monitor().failed_once(Activity::Commit, &error);
-            }
-        }
-        local.clone().run();
-        self.fill_reserve();
-    }
-
-    /// Whether a client may go on with a transaction that it has opened in the last process.
-    fn can_resume(&self, transaction: &TransactionState) -> bool {
-        // Such a partition may have forgotten that this transaction has lost records.
-        let is_cut = |partition| {
-            let log = self.partition_if_exists(partition).ok().flatten();
-            log.is_some_and(|log| log.has_cut_transaction())
-        };
-        transaction.status == Status::Open
-            && transaction.origin != Origin::Broker
-            && !transaction.partitions.iter().any(is_cut)
-    }
-
-    /// Lets the timers check each partition that is opened with open transactions. The coordinator
-    /// must know by now whether there is a log of transactions to read.
-    pub(super) fn watch_for_hanging(&self) {
-        let shared = &self.inner.shared;
-        let (local, upkeep) = (
-            Arc::downgrade(&self.inner.transactions),
-            self.upkeep().clone(),
-        );
-        let check = move || upkeep.add(Duration::ZERO, local.clone());
-        let check = shared.on_open_transactions.get_or_init(|| Box::new(check));
-        if !shared.logs_with_open_transactions().is_empty() {
-            check();
-        }
-    }
-
-    fn fill_reserve(&self) {
-        // Transactions work without the reserve, and report a full disk themselves.
-        let _ = self.inner.transactions.reserve.fill(&*self.inner.directory);
-    }
-
-    /// Reads the stored transactions, if there are any and that was not done.
-    fn load_transactions(&self) -> Result<()> {
-        self.check()?;
-        let local = &self.inner.transactions;
-        if local.is_unread.load(Ordering::Acquire) {
-            self.open_transaction_log()?;
-        }
-        Ok(())
-    }
-
-    /// Opens the log unless that was done, and creates it if there is none.
-    fn open_transaction_log(&self) -> Result<()> {
-        let local = &self.inner.transactions;
-        if local.log.lock().is_some() {
-            return Ok(());
-        }
-        // Without the lock, because this sends events.
-        let topic = self.ensure_internal(TRANSACTIONS_TOPIC, TransactionLog::topic_options())?;
-        let mut log = local.log.lock();
-        if log.is_none() {
-            let open = |log| TransactionLog::open(log, &self.inner.groups, self.monitor());
-            let opened = topic.open_partition(0).and_then(open);
-            *log = Some(opened.map_err(|error| with_repair_advice(TRANSACTIONS_TOPIC, error))?);
-            local.is_unread.store(false, Ordering::Release);
-        }
-        Ok(())
-    }
-
-    /// As [`TransactionLog::store`]. In a cluster, all that the coordinator has is durable.
-    fn store_transactions(&self, id: &str) -> Result<Option<Receipt>> {
-        match &mut *self.inner.transactions.log.lock() {
-            Some(log) => log.store(&self.inner.groups, id),
-            None => Ok(None),
-        }
-    }
-
     /// Blocks until the state of `id` that the caller has seen is durable.
     pub(crate) fn sync_transaction(&self, id: &str) -> Result<()> {
         let receipt = self.store_transactions(id)?;
@@ -396,48 +221,22 @@ impl Broker {
         // what belongs to the open transaction also names it.
         let seen = match action {
             TransactionAction::End(..) | TransactionAction::AddOffsets(..)
-                if leader_epoch.is_some() && self.is_replicated() =>
+                if leader_epoch.is_some() =>
             {
                 groups.read_transactions(|all| all.get(id).map(TransactionState::key))
             }
             _ => None,
         };
-        let is_opening = matches!(action, TransactionAction::AddPartitions(..));
         let command = TransactionCommand::Change {
             id: id.clone(),
             time: self.clock().timestamp().as_millis(),
             action,
             seen,
         };
-        if self.is_replicated() {
-            let receipt = match leader_epoch {
-                Some(epoch) => {
-                    groups.submit_remote(Command::Transaction(command), BTreeMap::new(), epoch)
-                }
-                None => groups.submit_transaction(command)?,
-            };
-            return receipt.await;
-        }
-        self.open_transaction_log()?;
-        if is_opening {
-            self.fill_reserve();
-        }
-        let offsets = groups.submit_transaction(command)?;
-        self.watch_transaction(id);
-        offsets.wait()
-    }
-
-    fn watch_transaction(&self, id: &Arc<str>) {
-        let (local, now) = (&self.inner.transactions, self.clock().now());
-        let mut timers = local.timers.lock();
-        self.inner.groups.read_transactions(|all| {
-            if let Some(transaction) = all.get(id) {
-                timers.deadlines.watch(id, transaction, now);
-            }
-        });
-        if let Some(next) = timers.deadlines.next_deadline() {
-            timers.alarm.set(self.upkeep(), next, local);
-        }
+        let applied = self
+            .backend()
+            .submit_transaction(self, command, leader_epoch);
+        applied.await
     }
 }
 
@@ -640,7 +439,7 @@ impl Broker {
     }
 
     /// Ends a transaction in place of its producer. It is aborted unless it is decided.
-    async fn abort_or_finish(&self, id: &Arc<str>, key: TransactionKey) -> Result<()> {
+    pub(super) async fn abort_or_finish(&self, id: &Arc<str>, key: TransactionKey) -> Result<()> {
         if self.timeout_if_open(id, key)?.is_some() {
             let abort = TransactionAction::Abort(key);
             self.change_transaction(id, abort, None).await?;
@@ -668,12 +467,6 @@ impl Broker {
         if transaction.must_publish_offsets() {
             let publish = TransactionAction::PublishOffsets(key);
             self.change_transaction(id, publish, None).await?;
-            if !self.is_replicated() {
-                // `Complete` lets others change the offsets at once, but a crash can take it back.
-                let confirm = TransactionAction::ConfirmOffsets(key);
-                self.change_transaction(id, confirm, None).await?;
-                self.sync_transaction(id)?;
-            }
         }
         let complete = TransactionAction::Complete(key);
         self.change_transaction(id, complete, None).await?;
@@ -721,7 +514,10 @@ impl Broker {
     }
 
     /// `None` if the topic was deleted. A new topic with its name may have fewer partitions.
-    fn partition_if_exists(&self, partition: &TopicPartition) -> Result<Option<Partition>> {
+    pub(super) fn partition_if_exists(
+        &self,
+        partition: &TopicPartition,
+    ) -> Result<Option<Partition>> {
         let topic = unless(ErrorKind::NotFound, self.find_topic(&partition.topic))?;
         let topic = topic.filter(|topic| partition.partition < topic.partition_count());
         let open = topic.map(|topic| topic.open_partition(partition.partition));

@@ -306,14 +306,21 @@ impl Backend for Handle {
     }
 
     #[cfg(feature = "kafka")]
-    fn advertise(&self, address: Option<String>) -> Receipt<()> {
+    fn advertise(&self, address: &dyn Fn() -> Result<Option<String>>) -> Receipt<()> {
         Waiting::receipt(|done| {
             let broker = node(&self.node)?.context.options.member.number;
-            self.submit(Command::Advertise { broker, address }, done)
+            self.submit(
+                Command::Advertise {
+                    broker,
+                    address: address()?,
+                },
+                done,
+            )
         })
     }
 
-    fn close(&self) -> Result<()> {
+    fn close(&self, broker: &Broker) -> Result<()> {
+        broker.end_linger();
         let result = node(&self.node).map_or(Ok(()), |node| wait_until_applied(&node));
         let mut thread = self.thread.lock();
         if let (Ok(node), Some((_, runtime))) = (node(&self.node), &*thread) {

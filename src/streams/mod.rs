@@ -457,7 +457,7 @@ fn prepare_checkpoints(broker: &Broker, checkpoints: &Topic, count: u32) -> Resu
     const ERASURE_LAG: Duration = Duration::from_secs(3600);
     broker.alter_internal(checkpoints, |old| {
         let new = old.partitions(old.partitions.max(count));
-        if broker.is_replicated() {
+        if !broker.works_alone() {
             new.compaction_lag_max(ERASURE_LAG)
         } else {
             new

@@ -668,7 +668,7 @@ impl<'f, S: State> Process<'f, S> {
                 let log = checkpoints.partition(partition);
                 match log.and_then(|log| Changelog::restore(log, &self.migrations)) {
                     // Members on other brokers may store later checkpoints before this one is used.
-                    Ok(_) if self.settings.broker.is_replicated() => {}
+                    Ok(_) if !self.settings.broker.works_alone() => {}
                     Ok(task) => drop(all.insert(partition, task)),
                     Err(error) if error.kind() == ErrorKind::Unsupported => {
                         return Err(error.at(format_args!("process {}", self.settings.name)));
@@ -1043,7 +1043,7 @@ impl<'f, S: State> Process<'f, S> {
                 times.push(now.saturating_add(INCOMPLETE_INPUT_DELAY));
             }
         }
-        if self.settings.broker.is_replicated() && (holds_back || self.functions.uses_time()) {
+        if !self.settings.broker.works_alone() && (holds_back || self.functions.uses_time()) {
             times.push(now.saturating_add(OTHER_BROKERS_DELAY));
         }
         let waits_for = outlook.slowest().filter(|_| holds_back);

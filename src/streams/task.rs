@@ -389,7 +389,7 @@ impl<S: State> Task<S> {
     fn await_timers(&mut self, time: Timestamp) {
         let Settings { broker, name, .. } = &*self.settings;
         let has_timers = broker.topology().await_timers(name, time);
-        if has_timers && broker.is_replicated() && self.awaits < Some(time) {
+        if has_timers && !broker.works_alone() && self.awaits < Some(time) {
             self.awaits = Some(time);
             self.has_moved = true;
         }
@@ -617,7 +617,7 @@ impl<S: State> Task<S> {
                     ..self.changelog.last().clone()
                 };
                 self.changelog.complete(sent)?;
-                if self.settings.broker.is_replicated() {
+                if !self.settings.broker.works_alone() {
                     // Other brokers read the mark from the log, so it must not be lost unnoticed.
                     self.saving = Saving::Stored(Vec::new());
                     return self.poll_checkpoint(functions, waker);

@@ -1,7 +1,7 @@
 //! A group that consumers in this process use: it runs the assignor, and takes their commits.
 
 use super::description::describe_members;
-use super::{Assignor, Groups, LogRecords, Submitted};
+use super::{Assignor, Groups, LogRecords, Submission, Submitted};
 use crate::Result;
 use crate::broker::replication::Done;
 use crate::coordinator::{
@@ -12,6 +12,7 @@ use crate::record::TopicPartition;
 use crate::sys::health::{Activity, Monitor};
 use crate::sys::receipt::{Pending, Promise, Receipt};
 use parking_lot::Mutex;
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -139,7 +140,7 @@ impl Group {
             epoch,
             targets,
         };
-        let submitted = self.groups.submit(command, |_| {
+        let submitted = self.groups.submit(command, &|_| {
             self.epoch_in_flight.store(epoch, SeqCst);
             Arc::new(Assigning(self.clone(), epoch))
         });
@@ -186,8 +187,7 @@ impl Group {
 
     /// Commits offsets.
     ///
-    /// `records` names the records before each offset. A broker that works alone stores an offset
-    /// only when they are durable. An offset that has no entry there is stored at once.
+    /// `records` is as in a [`Submission`].
     ///
     /// # Errors
     /// As [`Coordinator::apply`](crate::coordinator::Coordinator::apply), unless the commit is in
@@ -198,16 +198,28 @@ impl Group {
         records: BTreeMap<TopicPartition, LogRecords>,
     ) -> Result<Accepted> {
         let is_start = commit.kind == CommitKind::Start;
-        let command = Command::Commit(commit);
-        if let Some(replication) = self.groups.replication.get() {
-            let pending = PendingCommit::new(self.groups.timer.health.clone(), is_start);
-            if let Err(error) = replication.submit(command.into(), pending.clone()) {
-                pending.done(Err(error));
+        let submission = Submission {
+            records,
+            ..Command::Commit(commit).into()
+        };
+        let pending = OnceCell::new();
+        let new = || PendingCommit::new(self.groups.timer.health.clone(), is_start);
+        let submitted = self
+            .groups
+            .submit(submission, &|_| pending.get_or_init(new).clone());
+        Ok(match (submitted, pending.into_inner()) {
+            (Ok(Submitted::Applied(effects)), _) => {
+                Accepted::Applied(self.groups.deliver_and_store(effects))
             }
-            return Ok(Accepted::InFlight(pending));
-        }
-        let effects = self.groups.apply(&command, records)?;
-        Ok(Accepted::Applied(self.groups.deliver_and_store(effects)))
+            (Err(error), None) => return Err(error),
+            (submitted, pending) => {
+                let pending = pending.expect("the cluster has got it");
+                if let Err(error) = submitted {
+                    pending.done(Err(error));
+                }
+                Accepted::InFlight(pending)
+            }
+        })
     }
 
     /// Whether a cluster needs to hear again of a commit that has succeeded, `age` after it was sent.
@@ -237,9 +249,6 @@ impl Group {
 
     /// Blocks until all commits of the group that count are durable. In a cluster they already are.
     pub(crate) fn flush(&self) -> Result<()> {
-        if self.groups.is_replicated() {
-            return Ok(());
-        }
         let coordinator = self.groups.coordinator.lock();
         let offsets = coordinator.offsets().groups.get(&self.name);
         let partitions = offsets.into_iter().flat_map(|it| it.partitions.keys());
@@ -252,13 +261,13 @@ impl Group {
 
     /// Whether a commit of the group counts, but could not be stored.
     pub(crate) fn has_unstored_commit(&self) -> bool {
-        !self.groups.is_replicated() && self.groups.log.is_behind(&self.name)
+        self.groups.log.is_behind(&self.name)
     }
 
     /// Notes that a consumer without membership uses the group, although it has nothing to commit.
     /// A cluster is not told, because an idle consumer should cause no writes on all brokers.
     pub(crate) fn renew(&self) {
-        let effects = self.groups.change(BTreeMap::new(), |coordinator, _, now| {
+        let effects = self.groups.change(|coordinator, _, now| {
             coordinator.renew(&self.name, now);
         });
         effects.deliver();

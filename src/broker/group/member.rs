@@ -349,7 +349,7 @@ impl Member {
             member: state.id.clone(),
             action,
         };
-        let submitted = self.group.groups.submit(command, |command| {
+        let submitted = self.group.groups.submit(command, &|command| {
             Arc::new(Outcome {
                 member: self.clone(),
                 command: command.clone(),

@@ -7,6 +7,7 @@
 //!     Group       a group that is in use here: it runs the assignor, and takes commits
 //!     Member      a member in this process: it times its polls, and hears of its partitions
 //!     RemoteGroup times the members that speak Kafka's protocol
+//!     Sequencer   applies a command at once, or sends it to the catalog of a cluster
 //!     OffsetLog   keeps the offsets on the disk, if the broker works alone
 //! ```
 //!
@@ -22,6 +23,7 @@ mod description;
 mod local;
 mod member;
 mod remote;
+mod sequencer;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -31,15 +33,16 @@ pub use assign::Assignor;
 pub use description::{GroupDescription, GroupPartition, GroupState, MemberDescription};
 pub(crate) use local::{Accepted, Group, PendingCommit};
 pub(crate) use member::{Assignment, Member, MemberOptions, lost_while_late};
+pub(crate) use sequencer::Submission;
 #[cfg(feature = "cluster")]
 pub(crate) use store::replace_stored_offsets;
 pub(crate) use store::{LogRecords, OFFSETS_TOPIC};
 
 use crate::broker::partition::Partition;
-use crate::broker::replication::{self, Done, Replication, Waiting};
+use crate::broker::replication::{self, Done, Waiting};
 use crate::coordinator::{
     Command, Committed, CommittedOffset, Coordinator, Event, FactsOf, Host, MemberId, Millis,
-    SessionTimers, TopicFacts, ensure_group_name, to_millis,
+    SessionTimers, TopicFacts, ensure_group_name,
 };
 use crate::record::TopicPartition;
 use crate::sys::receipt::Receipt;
@@ -48,7 +51,8 @@ use crate::{ErrorKind, Result};
 use description::describe_members;
 use parking_lot::Mutex;
 use remote::RemoteGroup;
-use std::cell::{Cell, OnceCell};
+use sequencer::{AtOnce, Sequencer};
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -73,44 +77,6 @@ pub(crate) trait Topics: Send + Sync {
     fn coordinator_epoch(&self) -> Option<u32>;
 }
 
-/// Looks up topics for one change of the coordinator, whose lock is held meanwhile.
-///
-/// Each missing topic costs a system call, and a client can subscribe to thousands of them. So
-/// after a few, the directory is listed once instead.
-struct TopicLookup<'a> {
-    topics: &'a dyn Topics,
-    missing_count: Cell<usize>,
-    possible_names: OnceCell<Option<HashSet<String>>>,
-}
-
-impl<'a> TopicLookup<'a> {
-    const MISSING_MAX: usize = 64;
-
-    fn new(topics: &'a dyn Topics) -> Self {
-        Self {
-            topics,
-            missing_count: Cell::new(0),
-            possible_names: OnceCell::new(),
-        }
-    }
-
-    fn facts(&self, name: &str) -> Option<TopicFacts> {
-        if self.missing_count.get() >= Self::MISSING_MAX
-            && let Some(names) = self
-                .possible_names
-                .get_or_init(|| self.topics.possible_names())
-            && !names.contains(name)
-        {
-            return None;
-        }
-        let facts = self.topics.facts(name);
-        if facts.is_none() {
-            self.missing_count.update(|count| count + 1);
-        }
-        facts
-    }
-}
-
 /// The groups of a broker.
 pub(crate) struct Groups {
     topics: Box<dyn Topics>,
@@ -122,7 +88,7 @@ pub(crate) struct Groups {
     log: Arc<OffsetLog>,
     /// The way to the catalog, and the name of this process there. Both are set before the first
     /// member joins, or never.
-    replication: OnceLock<Arc<dyn Replication>>,
+    catalog: OnceLock<Box<dyn Sequencer>>,
     host: OnceLock<Host>,
     /// Counts the member ids that were given out.
     member_count: AtomicU64,
@@ -183,7 +149,7 @@ impl Groups {
             offsets_retention,
             log: OffsetLog::new(upkeep, offsets_retention, coordinator.clone()),
             coordinator,
-            replication: OnceLock::new(),
+            catalog: OnceLock::new(),
             host: OnceLock::new(),
             member_count: AtomicU64::new(0),
             in_use: Mutex::default(),
@@ -198,14 +164,11 @@ impl Groups {
     /// # Errors
     /// `Corrupt` or `Unsupported` if this version cannot decode them. Otherwise as reading.
     pub(crate) fn load(&self) -> Result<()> {
-        if self.is_replicated() {
-            return Ok(());
-        }
         self.log.load(&|| self.topics.offsets_partition(false))
     }
 
-    fn is_replicated(&self) -> bool {
-        self.replication.get().is_some()
+    fn sequencer(&self) -> &dyn Sequencer {
+        self.catalog.get().map_or(&AtOnce, |catalog| &**catalog)
     }
 
     /// The group with this name. It needs no creation.
@@ -245,72 +208,44 @@ impl Groups {
         .into()
     }
 
-    /// Submits a command that is no commit. All commands of this broker are applied in order.
+    /// Submits a command. All commands of this broker are applied in order.
     ///
     /// `done` is called only if the command goes to a cluster. It creates the receiver of the
     /// outcome.
     fn submit(
         self: &Arc<Self>,
-        command: Command,
-        done: impl FnOnce(&Command) -> Arc<dyn Done>,
+        submission: impl Into<Submission>,
+        done: &dyn Fn(&Command) -> Arc<dyn Done>,
     ) -> Result<Submitted> {
-        let Some(replication) = self.replication.get() else {
-            return self
-                .apply(&command, BTreeMap::new())
-                .map(Submitted::Applied);
-        };
-        let done = done(&command);
-        replication.submit(command.into(), done)?;
-        Ok(Submitted::InFlight)
+        self.sequencer().submit(self, submission.into(), done)
     }
 
-    /// Applies a command on a broker that works alone. `records` is as for [`Group::commit`].
-    fn apply(
-        self: &Arc<Self>,
-        command: &Command,
-        records: BTreeMap<TopicPartition, LogRecords>,
-    ) -> Result<Effects> {
-        let mut result = Ok(());
-        let effects = self.change(records, |coordinator, facts_of, now| {
-            result = coordinator.apply(command, facts_of, now);
-        });
-        match result {
-            Ok(()) => Ok(effects),
-            // Nothing has changed, but the requests that wait for the group were taken off its list.
-            Err(error) => {
-                effects.deliver();
-                Err(error)
+    /// Submits a command. The receipt is done when this broker has applied it, and when the offsets
+    /// that it has changed are durable. A broker that works alone has to store transactions itself.
+    pub(crate) fn execute(self: &Arc<Self>, submission: impl Into<Submission>) -> Receipt<()> {
+        let waiting = OnceCell::<Arc<Waiting>>::new();
+        let submitted = self.submit(submission, &|_| waiting.get_or_init(Arc::default).clone());
+        let receipt = submitted.and_then(|submitted| match submitted {
+            Submitted::Applied(effects) => self.deliver_and_store(effects),
+            Submitted::InFlight => {
+                let waiting = waiting.into_inner().expect("the cluster has got it");
+                Ok(Receipt::pending(waiting, 0))
             }
-        }
+        });
+        receipt.unwrap_or_else(|error| Receipt::done(Err(error)))
     }
 
-    /// Changes the coordinator of a broker that works alone. In a cluster this does nothing,
-    /// because the catalog makes the same change on all brokers.
+    /// A receipt that is done when this broker knows all changes that were acknowledged before.
+    pub(crate) fn barrier(self: &Arc<Self>) -> Receipt<()> {
+        self.execute(Command::Barrier)
+    }
+
+    /// As [`Sequencer::change`].
     fn change(
         self: &Arc<Self>,
-        mut records: BTreeMap<TopicPartition, LogRecords>,
-        change: impl FnOnce(&mut Coordinator, FactsOf<'_>, Millis),
+        mut change: impl FnMut(&mut Coordinator, FactsOf<'_>, Millis),
     ) -> Effects {
-        let mut effects = Effects::default();
-        if self.is_replicated() {
-            return effects;
-        }
-        let mut coordinator = self.coordinator.lock();
-        let now = self.timer.clock.now();
-        let lookup = TopicLookup::new(&*self.topics);
-        change(&mut coordinator, &|name| lookup.facts(name), to_millis(now));
-        let mut has_left = false;
-        for (group, event) in coordinator.take_events() {
-            has_left |= matches!(event, Event::Away);
-            let offsets = coordinator.offsets();
-            let key = self.log.note(offsets, &group, &event, &mut records);
-            effects.keys.extend(key);
-            self.dispatch(group, event, &mut effects);
-        }
-        if has_left {
-            self.time_sessions(&coordinator, now);
-        }
-        effects
+        self.sequencer().change(self, &mut change)
     }
 
     /// Passes an event on to the members in this process. The caller has the coordinator's lock, so
@@ -324,7 +259,7 @@ impl Groups {
             }
             Event::Remote => self.notify_remote(&name, &mut effects.wakers),
             Event::Offset { .. } => {}
-            Event::Transaction => self.note_transaction(name, effects),
+            Event::Transaction => effects.wakers.append(&mut self.transactions.lock().wakers),
             _ => effects.events.push((name, event)),
         }
     }
@@ -362,7 +297,7 @@ impl Groups {
 
     /// Tells the groups that topics were created, altered or deleted.
     pub(crate) fn update_topics(self: &Arc<Self>) -> Effects {
-        self.change(BTreeMap::new(), Coordinator::update_topics)
+        self.change(Coordinator::update_topics)
     }
 
     /// Lets the groups that have read a topic begin at the first record of its new partitions.
@@ -373,15 +308,15 @@ impl Groups {
         topic_id: u128,
         added: Range<u32>,
     ) -> Result<()> {
-        let effects = self.change(BTreeMap::new(), |coordinator, _, _| {
-            coordinator.add_partitions(&topic.into(), topic_id, added);
+        let effects = self.change(|coordinator, _, _| {
+            coordinator.add_partitions(&topic.into(), topic_id, added.clone());
         });
         self.deliver_and_store(effects)?.wait()
     }
 
     /// Removes the offsets of a deleted topic.
     pub(crate) fn forget_topic(self: &Arc<Self>, topic: &str, topic_id: u128) -> Result<()> {
-        let effects = self.change(BTreeMap::new(), |coordinator, _, _| {
+        let effects = self.change(|coordinator, _, _| {
             coordinator.forget_topic(topic, topic_id);
         });
         self.deliver_and_store(effects).map(drop)
@@ -393,21 +328,17 @@ impl Groups {
     /// `Conflict` if the group has members, `NotFound` if it has no offsets.
     pub(crate) fn delete(self: &Arc<Self>, name: &str) -> Result<()> {
         ensure_group_name(name)?;
-        let command = Command::DeleteGroup { group: name.into() };
-        if let Some(replication) = self.replication.get() {
-            let waiting = Arc::<Waiting>::default();
-            replication.submit(command.into(), waiting.clone())?;
-            return Receipt::<()>::pending(waiting, 0).wait();
-        }
-        match self.apply(&command, BTreeMap::new()) {
-            Ok(effects) => self.deliver_and_store(effects)?.wait(),
+        match self
+            .execute(Command::DeleteGroup { group: name.into() })
+            .wait()
+        {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 // An earlier deletion may have failed before it was stored.
                 let mut keys = self.log.unstored();
                 keys.retain(|(group, _)| **group == *name);
                 self.store(keys)?.wait().and(Err(error))
             }
-            Err(error) => Err(error),
+            result => result,
         }
     }
 
@@ -533,8 +464,8 @@ impl Groups {
 #[cfg(any(test, feature = "cluster"))]
 impl Groups {
     /// Sends all commands through `replication` from now on. No member may have joined yet.
-    pub(crate) fn replicate(&self, replication: Arc<dyn Replication>) {
-        self.replication.get_or_init(|| replication);
+    pub(crate) fn replicate(&self, replication: Arc<dyn replication::Replication>) {
+        self.catalog.get_or_init(|| Box::new(replication));
         self.log.retire();
     }
 
@@ -565,7 +496,7 @@ impl Groups {
         effects.wakers.append(&mut self.transactions.lock().wakers);
         let coordinator = self.coordinator.lock();
         let mut remote: Vec<_> = self.remote.lock().keys().cloned().collect();
-        let is_remote = |name: &&Arc<str>| {
+        let has_remote_members = |name: &&Arc<str>| {
             coordinator
                 .members(name)
                 .is_some_and(|it| it.remote_bytes() > 0)
@@ -574,7 +505,7 @@ impl Groups {
             coordinator
                 .group_names()
                 .into_iter()
-                .filter(is_remote)
+                .filter(has_remote_members)
                 .cloned(),
         );
         for name in &remote {
@@ -596,9 +527,7 @@ impl Work for Groups {
         self.sessions.lock().alarm.clear_if_due(now);
         let commands = self.time_sessions(&self.coordinator.lock(), now);
         for command in commands {
-            if let Ok(effects) = self.apply(&command, BTreeMap::new()) {
-                effects.deliver();
-            }
+            drop(self.execute(command));
         }
     }
 }

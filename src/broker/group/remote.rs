@@ -11,11 +11,8 @@
     allow(dead_code, reason = "the server uses it")
 )]
 
-use super::{Groups, LogRecords, Submitted};
-use crate::broker::replication::{self, Waiting};
+use super::{Groups, Submission, Submitted};
 use crate::coordinator::{Action, Command, Duty, MemberId, Members};
-use crate::record::TopicPartition;
-use crate::sys::receipt::Receipt;
 use crate::sys::schedule::{Alarm, Work};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -130,34 +127,6 @@ impl Groups {
         }
     }
 
-    /// Submits a command for a remote client. The receipt is done when its effect is durable.
-    ///
-    /// A cluster applies it only in the leader epoch `epoch`. So it cannot come after a command
-    /// that the client sends to the next coordinator. `records` is as for
-    /// [`Group::commit`](super::Group::commit).
-    pub(crate) fn submit_remote(
-        self: &Arc<Self>,
-        command: Command,
-        records: BTreeMap<TopicPartition, LogRecords>,
-        epoch: u32,
-    ) -> Receipt<()> {
-        let submitted = match self.replication.get() {
-            Some(replication) => {
-                let waiting = Arc::<Waiting>::default();
-                let command = replication::Command::Group {
-                    command,
-                    leader_epoch: Some(epoch),
-                };
-                let submitted = replication.submit(command, waiting.clone());
-                submitted.map(|()| Receipt::pending(waiting, 0))
-            }
-            None => self
-                .apply(&command, records)
-                .and_then(|effects| self.deliver_and_store(effects)),
-        };
-        submitted.unwrap_or_else(|error| Receipt::done(Err(error)))
-    }
-
     /// Runs the assignor if an assignment is due. Remote members cannot do that themselves.
     pub(crate) fn assign_for_remote(self: &Arc<Self>, name: &str) {
         // The error of a program's assignor is reported by the next poll of its member.
@@ -256,7 +225,10 @@ impl Work for RemoteGroup {
             Some(_) => state.update(members, now),
             None => (Vec::new(), None),
         };
-        let next_check = groups.is_replicated().then(|| now + CHECK_INTERVAL);
+        let next_check = groups
+            .sequencer()
+            .has_elections()
+            .then(|| now + CHECK_INTERVAL);
         if let Some(next) = deadline.into_iter().chain(next_check).min() {
             state.alarm.set(&groups.timer, next, &self);
         }
@@ -273,7 +245,10 @@ impl Work for RemoteGroup {
                 member,
                 action: Action::Remove { number },
             };
-            drop(groups.submit_remote(command, BTreeMap::new(), epoch.unwrap_or_default()));
+            drop(groups.execute(Submission {
+                leader_epoch: epoch,
+                ..command.into()
+            }));
         }
         // Only a broker with a member of its own may have the program's assignor.
         if epoch.is_some() || groups.find(&self.name).is_some() {

@@ -108,9 +108,10 @@ impl OffsetLog {
         })
     }
 
-    /// Stops all background work, because a cluster keeps the offsets from now on.
+    /// Stops all work, because a cluster keeps the offsets from now on.
     #[cfg(any(test, feature = "cluster"))]
     pub(super) fn retire(&self) {
+        *self.log.lock() = None;
         *self.state.lock() = State {
             is_retired: true,
             ..State::default()
@@ -135,7 +136,7 @@ impl OffsetLog {
         {
             *log = None;
         }
-        if log.is_some() {
+        if log.is_some() || self.state.lock().is_retired {
             return Ok(());
         }
         let Some(partition) = open()? else {

@@ -1,12 +1,9 @@
-//! The way of transactions to the coordinator, and the consumers that wait for their offsets.
+//! The transactions of the coordinator, and the consumers that wait for their offsets.
 
-use super::{Effects, Groups};
-use crate::Result;
-use crate::broker::replication::Waiting;
-use crate::coordinator::{Command, TransactionCommand, Transactions};
+use super::Groups;
+use crate::coordinator::Transactions;
 use crate::record::TopicPartition;
-use crate::sys::receipt::Receipt;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Waker;
 
@@ -14,36 +11,12 @@ use std::task::Waker;
 #[derive(Default)]
 pub(super) struct TransactionWatch {
     /// The ids that a broker which works alone has to store.
-    changed: BTreeSet<Arc<str>>,
+    pub(super) changed: BTreeSet<Arc<str>>,
     /// The consumers that wait for a transaction with offsets of their group.
     pub(super) wakers: Vec<Waker>,
 }
 
 impl Groups {
-    /// Submits a command. The receipt is done when this broker has applied it, and when the offsets
-    /// that it has changed are durable. A broker that works alone has to store the rest itself.
-    pub(crate) fn submit_transaction(
-        self: &Arc<Self>,
-        command: TransactionCommand,
-    ) -> Result<Receipt<()>> {
-        self.submit_for_receipt(Command::Transaction(command))
-    }
-
-    /// A receipt that is done when this broker knows all changes that were acknowledged before.
-    pub(crate) fn barrier(self: &Arc<Self>) -> Result<Receipt<()>> {
-        self.submit_for_receipt(Command::Barrier)
-    }
-
-    fn submit_for_receipt(self: &Arc<Self>, command: Command) -> Result<Receipt<()>> {
-        if let Some(replication) = self.replication.get() {
-            let waiting = Arc::<Waiting>::default();
-            replication.submit(command.into(), waiting.clone())?;
-            return Ok(Receipt::pending(waiting, 0));
-        }
-        let effects = self.apply(&command, BTreeMap::new())?;
-        self.deliver_and_store(effects)
-    }
-
     /// Calls `read` under the lock of the coordinator.
     pub(crate) fn read_transactions<T>(&self, read: impl FnOnce(&Transactions) -> T) -> T {
         read(self.coordinator.lock().transactions())
@@ -78,14 +51,5 @@ impl Groups {
             wakers.push(waker.clone());
         }
         false
-    }
-
-    /// Notes the change of a transactional id. The caller has the coordinator's lock.
-    pub(super) fn note_transaction(&self, id: Arc<str>, effects: &mut Effects) {
-        let mut watch = self.transactions.lock();
-        effects.wakers.append(&mut watch.wakers);
-        if !self.is_replicated() {
-            watch.changed.insert(id);
-        }
     }
 }

@@ -84,7 +84,8 @@ pub struct Topic {
 struct Inner {
     name: Arc<str>,
     id: u128,
-    directory: Arc<dyn Directory>,
+    /// `None` if the broker is only connected to others.
+    directory: Option<Arc<dyn Directory>>,
     shared: Arc<Shared>,
     /// Held while the settings change on the disk.
     changing: Mutex<()>,
@@ -196,8 +197,8 @@ impl Topic {
     pub(crate) fn prepare_partitions(&self, numbers: Range<u32>) -> Result<()> {
         // An empty directory must not hide that an existing partition has lost its files.
         let new = numbers.start.max(self.partition_count())..numbers.end;
-        create_partitions(&*self.inner.directory, new)?;
-        self.inner.directory.sync()
+        create_partitions(&**self.directory()?, new)?;
+        self.directory()?.sync()
     }
 
     /// Opens a topic.
@@ -206,7 +207,7 @@ impl Topic {
     /// `NotFound` if there is no topic of this name.
     pub(crate) fn open(parent: &dyn Directory, name: &str, shared: &Arc<Shared>) -> Result<Self> {
         let (directory, definition) = shared.with_files(|| read(parent, name))?;
-        Ok(Self::new(name, definition, directory, shared))
+        Ok(Self::new(name, definition, Some(directory), shared))
     }
 
     /// Stands in for a topic whose settings file is damaged or missing, so that it can be deleted.
@@ -222,7 +223,7 @@ impl Topic {
             return None;
         }
         let definition = TopicDefinition::new(UNKNOWN_ID, TopicOptions::new());
-        Some(Self::new(name, definition, directory, shared))
+        Some(Self::new(name, definition, Some(directory), shared))
     }
 
     /// A topic of brokers in other processes. It never uses `directory`.
@@ -230,13 +231,21 @@ impl Topic {
     pub(crate) fn remote(
         name: &str,
         id: u128,
-        directory: Arc<dyn Directory>,
         options: TopicOptions,
         shared: &Arc<Shared>,
     ) -> Self {
-        let topic = Self::new(name, TopicDefinition::new(id, options), directory, shared);
-        topic.inner.has_synced_names.store(true, Ordering::Release);
-        topic
+        Self::new(name, TopicDefinition::new(id, options), None, shared)
+    }
+
+    fn directory(&self) -> Result<&Arc<dyn Directory>> {
+        let name = self.name();
+        let none = || {
+            error!(
+                Unsupported,
+                "only the brokers that this one is connected to have the files of {name}"
+            )
+        };
+        self.inner.directory.as_ref().ok_or_else(none)
     }
 
     fn new(
@@ -246,7 +255,7 @@ impl Topic {
             options,
             shards,
         }: TopicDefinition,
-        directory: Arc<dyn Directory>,
+        directory: Option<Arc<dyn Directory>>,
         shared: &Arc<Shared>,
     ) -> Self {
         let inner = Inner {
@@ -487,7 +496,7 @@ impl Topic {
     /// Opens the log of a partition in this directory. In a cluster, it is empty or incomplete
     /// unless this broker has a replica.
     pub(crate) fn log(&self, partition: u32) -> Result<Arc<Log>> {
-        let inner = &*self.inner;
+        let (inner, files) = (&*self.inner, self.directory()?);
         self.ensure_partition(partition)?;
         let slot = self.slot(partition);
         let mut slot = slot.lock();
@@ -506,9 +515,9 @@ impl Topic {
         };
         let open = || {
             if inner.shared.cleanup == Cleanup::External {
-                renewal::finish_renewal(&*inner.directory, partition)?;
+                renewal::finish_renewal(&**files, partition)?;
             }
-            let directory = inner.directory.open_directory(&partition.to_string())?;
+            let directory = files.open_directory(&partition.to_string())?;
             let key = PartitionKey {
                 topic_id: inner.id,
                 id: id.clone(),
@@ -518,7 +527,7 @@ impl Topic {
             if let Some(journal) = inner.shared.journal.get() {
                 journal.admit(&opened, key);
             }
-            let (directory, topic_id) = (inner.directory.clone(), inner.id);
+            let (directory, topic_id) = (files.clone(), inner.id);
             follow::watch_topic(&opened, move || has_id(&*directory, topic_id))?;
             // After an error, the log has to stop: the background thread may be using it, and the
             // next call opens the same files again.
@@ -530,7 +539,7 @@ impl Topic {
             .with_files(open)
             .map_err(|error| match error.kind() {
                 // If another process had deleted the topic, its file `topic` would be gone too.
-                ErrorKind::NotFound if has_id(&*inner.directory, inner.id).unwrap_or(true) => {
+                ErrorKind::NotFound if has_id(&**files, inner.id).unwrap_or(true) => {
                     let message = format!("{id}: its directory is missing: {error}");
                     error.restate(ErrorKind::Corrupt, message)
                 }
@@ -547,7 +556,10 @@ impl Topic {
             has_synced_names,
             ..
         } = &*self.inner;
-        if shared.lock.is_some() && !has_synced_names.load(Ordering::Acquire) {
+        if let Some(directory) = directory
+            && shared.lock.is_some()
+            && !has_synced_names.load(Ordering::Acquire)
+        {
             shared.with_files(|| directory.sync())?;
             has_synced_names.store(true, Ordering::Release);
         }
@@ -577,7 +589,7 @@ impl Topic {
         change: impl FnOnce(TopicOptions) -> Result<TopicOptions>,
         before_growth: impl Fn(Range<u32>) -> Result<()>,
     ) -> Result<()> {
-        let inner = &*self.inner;
+        let (inner, files) = (&*self.inner, self.directory()?);
         let _changing = inner.changing.lock();
         // If this topic was deleted, the directory may belong to a new one with the same name.
         self.check()?;
@@ -586,15 +598,15 @@ impl Topic {
         self.ensure_no_partition_is_removed(old, new)?;
         let old = old.partitions;
         if new.partitions > old {
-            create_partitions(&*inner.directory, old..new.partitions)?;
+            create_partitions(&**files, old..new.partitions)?;
             // Synced before the settings, so that they never name a partition that a power cut has
             // lost.
-            inner.directory.sync()?;
+            files.sync()?;
             before_growth(old..new.partitions)?;
         }
-        write_file(&*inner.directory, &self.definition_with(new).to_text())?;
+        write_file(&**files, &self.definition_with(new).to_text())?;
         // The new settings apply even if this sync fails, because the next process will find them.
-        let synced = inner.directory.sync();
+        let synced = files.sync();
         inner
             .has_synced_names
             .store(synced.is_ok(), Ordering::Release);
@@ -646,9 +658,7 @@ impl Topic {
         // Wait for a running change of the settings. It could otherwise write into the next topic
         // with this name.
         let _changing = self.inner.changing.lock();
-        let Inner {
-            name, directory, ..
-        } = &*self.inner;
+        let (name, directory) = (self.name(), self.directory()?);
         deletion::begin(parent, name, &**directory)?;
         let synced = directory.sync();
         if synced.is_ok() && removal == Removal::InSteps && self.partition_count() > STEP_PARTITIONS

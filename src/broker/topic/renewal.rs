@@ -60,7 +60,7 @@ impl Topic {
         let mut slot = inner.replacement.lock();
         self.check()?;
         let name = format!("{partition}{UNFINISHED_SUFFIX}");
-        let directory = inner.directory.create_directory(&name)?;
+        let directory = self.directory()?.create_directory(&name)?;
         let id = (self.name(), partition).into();
         let log = Log::open(directory, id, self.options(), &inner.shared)?;
         *slot = Some(log.clone());
@@ -74,7 +74,7 @@ impl Topic {
         // lock.
         let _slot = self.inner.replacement.lock();
         self.check()?;
-        let directory = &self.inner.directory;
+        let directory = self.directory()?;
         let names = directory.names()?;
         let mut unfinished = names
             .iter()
@@ -113,7 +113,7 @@ impl Topic {
         partition: u32,
         provide: impl FnOnce(&dyn Directory, &str) -> Result<()>,
     ) -> Result<()> {
-        let directory = &*self.inner.directory;
+        let directory = &**self.directory()?;
         finish_renewal(directory, partition)?;
         // A power cut must not bring back the mark of an earlier replacement.
         directory.sync()?;

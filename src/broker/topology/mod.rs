@@ -53,8 +53,8 @@ pub(crate) trait Topics {
     /// Returns an internal topic, and creates it if it does not exist.
     fn ensure_internal(&self, name: &str, options: TopicOptions) -> Result<Topic>;
 
-    /// Whether other brokers run processes on the same topics.
-    fn is_replicated(&self) -> bool;
+    /// Whether no other broker runs processes on the same topics.
+    fn works_alone(&self) -> bool;
 }
 
 /// What the broker remembers of a process.
@@ -159,7 +159,7 @@ impl Topology {
             let mut stored = Processes::default();
             let read = |log: Option<_>| log.map_or(Ok(()), |log| stored.read(&log));
             match definitions_log(topics).and_then(read) {
-                Err(error) if !topics.is_replicated() => {
+                Err(error) if topics.works_alone() => {
                     return Err(with_repair_advice(DEFINITIONS_TOPIC, error));
                 }
                 result => result?,
@@ -333,7 +333,7 @@ impl Topology {
     /// Reads from the checkpoints of other brokers how far the time of a process has got, and which
     /// of its timers downstream processes await. The next [`Outlook`] has both.
     pub(crate) fn learn_time(&self, topics: &dyn Topics, name: &str) -> Result<()> {
-        if !topics.is_replicated() {
+        if topics.works_alone() {
             return Ok(());
         }
         let mut processes = self.lock_cached(topics)?;
@@ -365,7 +365,7 @@ impl Topology {
     /// are stored before those offsets.
     pub(crate) fn outlook(&self, topics: &dyn Topics, name: &str) -> Result<Outlook> {
         let mut processes = self.lock_cached(topics)?;
-        if topics.is_replicated()
+        if !topics.works_alone()
             && let Some(log) = definitions_log(topics)?
         {
             // Unlike `lock`, this must not go on without the leader: a writer could be missed.
@@ -461,7 +461,7 @@ impl Processes {
     /// the leader does not respond, the replica on this broker has to do.
     fn catch_up(&mut self, topics: &dyn Topics) -> Result<bool> {
         let end = self.end();
-        if topics.is_replicated()
+        if !topics.works_alone()
             && let Some(log) = definitions_log(topics)?
             && log.log_end_offset() > end
         {
@@ -632,7 +632,7 @@ impl Processes {
         for input in &self.entry(name)?.definition.inputs {
             inputs.extend(unless(ErrorKind::NotFound, topics.find(input))?);
         }
-        if topics.is_replicated() {
+        if !topics.works_alone() {
             // Other brokers go on meanwhile. That is safe in this order: the upstream frontiers, the
             // checkpoints, the ends of the inputs. An outdated checkpoint only holds readers back.
             self.read_new_checkpoints(topics, name)?;

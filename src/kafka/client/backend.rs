@@ -167,10 +167,6 @@ impl Backend for Client {
         &self.transactions
     }
 
-    fn is_remote(&self) -> bool {
-        true
-    }
-
     fn catch_up(&self) {
         if self.network().is_closed() {
             return;
@@ -188,11 +184,12 @@ impl Backend for Client {
     }
 
     #[cfg(feature = "kafka")]
-    fn advertise(&self, _: Option<String>) -> Receipt<()> {
+    fn advertise(&self, _: &dyn Fn() -> Result<Option<String>>) -> Receipt<()> {
         Receipt::done(Err(serves_nobody()))
     }
 
-    fn close(&self) -> Result<()> {
+    fn close(&self, broker: &Broker) -> Result<()> {
+        broker.end_linger();
         let timeout = self.network().options.timeout;
         let deadline = Instant::now() + timeout;
         let left = self.groups.begin_all(Worker::close);

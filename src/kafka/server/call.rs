@@ -219,18 +219,10 @@ impl Service {
         }
     }
 
-    /// The topic with the committed offsets, which monitoring tools read. A cluster has none.
-    pub(crate) fn offsets_topic(&self, create: bool) -> Result<Option<Topic>> {
-        if self.broker.is_replicated() {
-            return Ok(None);
-        }
-        self.broker.offsets_topic(create)
-    }
-
     /// Like [`Broker::topic`], and also finds the topic with the offsets.
     fn topic(&self, name: &str) -> Result<Topic> {
         if name == OFFSETS_TOPIC
-            && let Some(topic) = self.offsets_topic(false)?
+            && let Some(topic) = self.broker.offsets_topic(false)?
         {
             return Ok(topic);
         }
@@ -241,7 +233,7 @@ impl Service {
     pub(crate) fn list_topics(&self) -> Result<Vec<String>> {
         let mut names = self.broker.topics()?;
         // If it is damaged, it is listed, and has its error like any other topic.
-        if !matches!(self.offsets_topic(false), Ok(None)) {
+        if !matches!(self.broker.offsets_topic(false), Ok(None)) {
             let place = names.partition_point(|name| **name < *OFFSETS_TOPIC);
             names.insert(place, OFFSETS_TOPIC.to_owned());
         }

@@ -3,7 +3,7 @@
 //! Each broker of a cluster has a copy of the coordinator, but only one takes these requests,
 //! because it has to time the members. The others send the client to look for it.
 
-use crate::broker::group::{Groups, LogRecords};
+use crate::broker::group::{Groups, LogRecords, Submission};
 use crate::coordinator::{
     Action, Command, MemberId, Members, ensure_group_name, ensure_remote_bytes_fit,
 };
@@ -65,7 +65,11 @@ impl<'a> Coordination<'a> {
         records: BTreeMap<TopicPartition, LogRecords>,
     ) -> Answer<()> {
         let _claims = claim_for_command(self.call, &command)?;
-        let receipt = self.groups.submit_remote(command, records, self.epoch);
+        let receipt = self.groups.execute(Submission {
+            command,
+            records,
+            leader_epoch: Some(self.epoch),
+        });
         let finish = |waker: &Waker| receipt.finish(Some(waker)).transpose();
         self.wait(finish).await?.map_err(to_refusal)
     }

@@ -299,7 +299,7 @@ pub(crate) async fn find_coordinator(
     const TRANSACTION: i8 = 1;
     // As in Kafka, this request makes sure that the topic exists. If that fails, so will a commit.
     if request.key_type == GROUP
-        && let Err(error) = call.service().offsets_topic(true)
+        && let Err(error) = call.broker().offsets_topic(true)
     {
         tracing::warn!(%error, "the topic for the offsets of groups is not available");
     }

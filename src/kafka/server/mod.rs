@@ -374,7 +374,7 @@ impl KafkaServer {
         };
         // Another server of this broker may have advertised its address since.
         if leaders.client_addresses.get(&leaders.this_broker) == Some(&own) {
-            drop(broker.advertise(None));
+            drop(broker.advertise(&|| Ok(None)));
         }
     }
 
@@ -428,9 +428,9 @@ impl KafkaOptions {
             refreshers: Vec::new(),
         };
         server.publish_certificates();
-        if broker.is_replicated() {
-            broker.advertise(Some(server.advertisement()?)).wait()?;
-        }
+        broker
+            .advertise(&|| server.advertisement().map(Some))
+            .wait()?;
         let refresh: Work = |it| it.gate.refresh();
         let lists = Refresher::start(&service, "access control lists", |_| Ok(()), refresh);
         server.refreshers.push(lists?);

@@ -386,9 +386,9 @@ pub(crate) fn transaction_of(
     };
     let find = || broker.read_transactions(|all| all.number_for(id, producer, partition));
     let mut number = find()?;
-    if number.is_err() && broker.is_replicated() {
-        // This broker may not have applied yet what the coordinator has told the client.
-        let barrier = broker.loaded_groups()?.barrier()?;
+    if number.is_err() {
+        // A broker of a cluster may not have applied yet what the coordinator has told the client.
+        let barrier = broker.coordinator_barrier();
         if barrier.wait_timeout(BARRIER_TIMEOUT)?.is_none() {
             refuse!(REQUEST_TIMED_OUT, "the coordinator does not respond");
         }

@@ -132,9 +132,7 @@ impl Model {
             member,
             action,
         };
-        self.groups
-            .submit_remote(command, BTreeMap::new(), 0)
-            .wait()
+        self.groups.execute(command).wait()
     }
 
     fn join(&self, id: &MemberId, profile: Profile) {
