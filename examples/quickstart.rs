@@ -1,6 +1,6 @@
 //! Stores the flights that left New York in January 2013 in a topic, durably, and reads them back.
 //!
-//!     cargo run --release --example quickstart [DIRECTORY]
+//!     cargo run --example quickstart [DIRECTORY]
 //!
 //! Run it again, and it appends nothing. Kill it half-way, and the next run appends what is
 //! missing.

@@ -85,13 +85,14 @@
 //! - [`Durability`]: what a record survives.
 //! - [`Error::kind`]: what to do about an error. [`Health`] and `tracing` events: what fails in the
 //!   background.
-//! - [`streams`]: process records with a state for each key, and send each result exactly once.
+//! - `streams` (a feature): process records with a state for each key, and send each result exactly
+//!   once.
 //! - [`Compression`] (the feature `compression`, or `gzip`, `snappy`, `lz4` and `zstd` alone):
 //!   Kafka's codecs for batches.
 //! - `kafka` (a feature): a server, so that Kafka's clients can use a broker.
 //! - `client` (a feature): `Broker::connect`, the same handles for running brokers or for Kafka.
 //! - `cluster` (a feature): brokers that replicate records, so that one of them can fail.
-//! - [`disk`] and [`Clock`]: the disk and the time, which a test can replace. `open_in_memory`
+//! - [`disk`] and [`Clock`]: the disk and the time, which a test can replace. The simulated disk
 //!   needs the feature `sim`.
 //!
 //! Most options can be found by Kafka's names, for example `linger.ms`.
@@ -109,9 +110,8 @@
 
 // On docs.rs, each item says which feature it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
-// Unit tests and doctests use the simulated disk. In the published package, they are left
-// out without the feature `sim`.
-#![cfg_attr(any(test, doctest), cfg(feature = "sim"))]
+// In the published package, unit tests and doctests are left out without the features that they use.
+#![cfg_attr(any(test, doctest), cfg(all(feature = "sim", feature = "streams")))]
 
 // The module `support` is shared with the integration tests, which know the crate by this name.
 #[cfg(test)]
@@ -144,6 +144,7 @@ mod kafka;
 mod producer;
 mod record;
 mod storage;
+#[cfg(feature = "streams")]
 pub mod streams;
 #[cfg(test)]
 #[path = "../tests/support/mod.rs"]

@@ -15,9 +15,9 @@
 use super::changed;
 use super::snapshot::Snapshot;
 use crate::Result;
+use crate::broker::topology::headers::{Source, parse_destination};
 use crate::broker::topology::{Checkpoint, checkpoints_topic, process_of_checkpoints};
 use crate::record::TopicPartition;
-use crate::streams::{Source, parse_destination};
 use std::collections::BTreeMap;
 use std::ops::Range;
 

@@ -87,6 +87,7 @@ pub(crate) trait Membership: Send + Sync {
     fn repeat_news(&self);
 
     /// Only stream processes ask this, and they need a coordinator in this process.
+    #[cfg(feature = "streams")]
     fn has_commands_in_flight(&self) -> bool {
         false
     }
@@ -212,6 +213,7 @@ impl Membership for Arc<Member> {
         Member::repeat_news(self);
     }
 
+    #[cfg(feature = "streams")]
     fn has_commands_in_flight(&self) -> bool {
         Member::has_commands_in_flight(self)
     }

@@ -1,7 +1,7 @@
 //! The backend of a broker that works alone. Each change is made at once, in its directory.
 
 use super::Broker;
-use super::backend::{Alteration, Backend, Leaders, QuorumMember};
+use super::backend::{Alteration, Backend};
 use super::directory::Creator;
 use super::reserve::Reserve;
 use crate::broker::partition::Partition;
@@ -13,7 +13,6 @@ use crate::storage::settings::{TopicDefinition, TopicOptions};
 use crate::sys::health::Activity;
 use crate::sys::receipt::Receipt;
 use crate::{ErrorKind, Result};
-use std::time::Duration;
 
 pub(super) struct Local;
 
@@ -108,21 +107,9 @@ impl Backend for Local {
         topic.is_unused()
     }
 
-    fn leaders(&self) -> Result<Leaders> {
-        Ok(Leaders {
-            this_broker: Leaders::ALONE,
-            brokers: vec![Leaders::ALONE],
-            controller: Some(Leaders::ALONE),
-            // There is no catalog, so it has no entries.
-            quorum: vec![QuorumMember {
-                broker: Leaders::ALONE,
-                has_vote: true,
-                log_end: Some(0),
-                silent_for: Some(Duration::ZERO),
-            }],
-            quorum_committed: Some(0),
-            ..Leaders::default()
-        })
+    #[cfg(any(test, feature = "cluster", feature = "kafka"))]
+    fn leaders(&self) -> Result<super::Leaders> {
+        Ok(super::Leaders::alone())
     }
 
     fn close(&self, broker: &Broker) -> Result<()> {

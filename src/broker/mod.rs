@@ -12,6 +12,8 @@ pub(crate) mod group;
 mod groups;
 mod hanging;
 mod journal;
+#[cfg(any(test, feature = "cluster", feature = "kafka"))]
+mod leaders;
 mod local;
 mod local_transactions;
 mod options;
@@ -33,13 +35,15 @@ pub(crate) mod typed;
 pub(crate) use aborts::{AbortCounts, Aborts, AbortsById, Report, Stage, Watcher};
 #[cfg(any(feature = "cluster", feature = "client"))]
 pub(crate) use backend::Alteration;
-#[cfg(feature = "cluster")]
-pub(crate) use backend::Leadership;
-#[cfg(any(feature = "cluster", feature = "kafka"))]
-pub(crate) use backend::QuorumMember;
-pub(crate) use backend::{Backend, Leaders};
+pub(crate) use backend::Backend;
 pub(crate) use groups::{GroupBackend, Membership};
 pub use hanging::OpenTransaction;
+#[cfg(any(test, feature = "cluster", feature = "kafka"))]
+pub(crate) use leaders::Leaders;
+#[cfg(feature = "cluster")]
+pub(crate) use leaders::Leadership;
+#[cfg(any(feature = "cluster", feature = "kafka"))]
+pub(crate) use leaders::QuorumMember;
 pub use options::BrokerOptions;
 #[cfg(any(feature = "cluster", feature = "client"))]
 pub(crate) use replicated::WeakBroker;
@@ -193,6 +197,7 @@ impl group::Topics for Weak<Inner> {
         Broker { inner }.offsets_partition(create)
     }
 
+    #[cfg(any(test, feature = "cluster", feature = "kafka"))]
     fn coordinator_epoch(&self) -> Option<u32> {
         let inner = self.upgrade()?;
         Broker { inner }.coordinator_epoch()
@@ -694,11 +699,13 @@ impl Broker {
     }
 
     /// The brokers, and which of them leads each partition. This does not wait for the network.
+    #[cfg(any(test, feature = "cluster", feature = "kafka"))]
     pub(crate) fn leaders(&self) -> Result<Leaders> {
         self.backend().leaders()
     }
 
     /// The epoch of the catalog's leader, if this broker is the [coordinator](Leaders::coordinator).
+    #[cfg(any(test, feature = "cluster", feature = "kafka"))]
     pub(crate) fn coordinator_epoch(&self) -> Option<u32> {
         let leaders = self.leaders().ok()?;
         (leaders.coordinator()? == leaders.this_broker).then_some(leaders.controller_epoch)
@@ -924,6 +931,7 @@ impl Broker {
         &self.timer().clock
     }
 
+    #[cfg(feature = "streams")]
     pub(crate) fn disk_bytes_max(&self) -> u64 {
         self.inner.shared.limits.disk_bytes_max
     }

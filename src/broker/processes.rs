@@ -91,6 +91,7 @@ impl Broker {
     }
 
     /// Changes the options of a topic that belongs to annals, and that no group reads.
+    #[cfg(feature = "streams")]
     pub(crate) fn alter_internal(
         &self,
         topic: &Topic,

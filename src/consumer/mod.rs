@@ -227,6 +227,7 @@ impl Consumer {
     ///
     /// In a cluster, this blocks until the commands of the member are applied. So the member has its
     /// partitions afterwards, as it has without a cluster.
+    #[cfg(feature = "streams")]
     pub(crate) fn poll_group(&mut self, waker: &Waker) -> Result<()> {
         loop {
             *self.sleeper.waker.lock() = Some(waker.clone());

@@ -28,6 +28,7 @@ pub(crate) use command::{
 };
 #[cfg(any(test, feature = "kafka"))]
 pub(crate) use command::{Classic, Metadata, Remote, Share};
+#[cfg(any(test, feature = "cluster", feature = "kafka"))]
 pub(crate) use members::remote::Duty;
 pub(crate) use members::{Members, Presence, replaced};
 #[cfg(any(test, feature = "kafka"))]

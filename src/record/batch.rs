@@ -135,6 +135,7 @@ impl Default for Batch {
 
 /// The content of a batch at one moment, for [`Batch::rewind`].
 #[derive(Clone, Copy)]
+#[cfg(feature = "streams")]
 pub(crate) struct BatchMark {
     end: usize,
     count: usize,
@@ -313,6 +314,7 @@ impl Batch {
         }
     }
 
+    #[cfg(feature = "streams")]
     pub(crate) fn mark(&self) -> BatchMark {
         BatchMark {
             end: self.end,
@@ -324,6 +326,7 @@ impl Batch {
     }
 
     /// Removes the records that were added since the mark.
+    #[cfg(feature = "streams")]
     pub(crate) fn rewind(&mut self, mark: BatchMark) {
         self.end = mark.end;
         self.count = mark.count;
@@ -333,6 +336,7 @@ impl Batch {
     }
 
     /// The batch in Kafka's format, at offset 0. It needs a record, and each needs a timestamp.
+    #[cfg(feature = "streams")]
     pub(crate) fn encoded(&mut self) -> Result<&[u8]> {
         self.finish(Timestamp::default(), TimestampSource::Producer)?;
         Ok(&self.framed(0)[FRAME_LEN..])
@@ -556,6 +560,7 @@ impl BatchProducer {
     ///
     /// A task numbers its results across all partitions, so the sequences in one partition have
     /// gaps. The epoch holds the upper bits of the number.
+    #[cfg(feature = "streams")]
     pub(crate) fn of_task(task: u64, number: u64) -> Self {
         Self {
             id: Self::TASK_PREFIX << 61 | (task & u64::MAX >> 3).cast_signed(),

@@ -19,14 +19,15 @@ mod transaction;
 pub use crate::sys::clock::Timestamp;
 pub use crate::topic_partition::TopicPartition;
 pub use batch::Batch;
+#[cfg(feature = "streams")]
+pub(crate) use batch::BatchMark;
 #[cfg(feature = "kafka")]
 pub(crate) use batch::limit_leader_epochs;
 #[cfg(feature = "cluster")]
 pub(crate) use batch::place;
 
 pub(crate) use batch::{
-    BATCH_HEADER_LEN, BatchMark, BatchProducer, BatchRef, Chain, FRAME_ALIGN, FRAME_LEN,
-    empty_batch,
+    BATCH_HEADER_LEN, BatchProducer, BatchRef, Chain, FRAME_ALIGN, FRAME_LEN, empty_batch,
 };
 pub use buf::{AsRecord, RecordBuf};
 pub use compression::Compression;
@@ -458,6 +459,7 @@ impl Batches {
 
 impl Records {
     /// Decodes what [`Batch::encoded`] has returned. `None`: these bytes are no such batch.
+    #[cfg(feature = "streams")]
     pub(crate) fn from_encoded(bytes: &[u8]) -> Option<Self> {
         BatchRef::verify(bytes)?;
         let framed = Arc::new([&[0; FRAME_LEN], bytes].concat());
@@ -466,6 +468,7 @@ impl Records {
 
     /// A record of one read, by its index.
     #[inline]
+    #[cfg(feature = "streams")]
     pub(crate) fn get(&self, index: usize) -> RecordRef<'_> {
         let chunk = &self.chunks[0];
         RecordRef {
@@ -475,6 +478,7 @@ impl Records {
     }
 
     /// The size of the buffers that these records keep in memory.
+    #[cfg(feature = "streams")]
     pub(crate) fn buffer_len(&self) -> usize {
         let chunks = self.chunks.iter();
         chunks.map(|chunk| chunk.batches.buffer.len()).sum()
@@ -484,6 +488,7 @@ impl Records {
 impl RecordRef<'_> {
     /// Calls `act` with this record, as if it had another timestamp.
     #[inline]
+    #[cfg(feature = "streams")]
     pub(crate) fn with_timestamp<T>(
         &self,
         timestamp: Timestamp,

@@ -19,15 +19,13 @@ use super::appender::{Appender, taken_over};
 use super::output::{BATCH_BYTES, Destination};
 use super::state::{Extent, Migrations, State, Store};
 use crate::broker::partition::{Freshness, Partition};
+use crate::broker::topology::headers::{TO_HEADER, parse_destination};
 use crate::broker::topology::{CHECKPOINT_HEADER, Checkpoint, VERSION};
 use crate::record::{Batch, Header, Record, RecordRef, Records, Timestamp, TopicPartition};
 use crate::{Error, Result};
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// The header of a batch of results: `TOPIC PARTITION OFFSET`. `OFFSET` is a lower bound for the
-/// offsets that the results will get.
-const TO_HEADER: &str = "annals.to";
 /// The header of a state whose key has a timer, in milliseconds since 1970.
 const TIMER_HEADER: &str = "annals.timer";
 
@@ -309,13 +307,6 @@ fn parse_timer(record: &RecordRef<'_>) -> Result<Option<Timestamp>> {
     Ok(Some(Timestamp::from_millis(
         millis.ok_or_else(|| foreign(record))?,
     )))
-}
-
-/// The parts of a [`TO_HEADER`]. `None` if the record has no results.
-pub(crate) fn parse_destination(record: &RecordRef<'_>) -> Option<(TopicPartition, u64)> {
-    let mut to = str::from_utf8(record.header(TO_HEADER)?).ok()?.split(' ');
-    let partition = (to.next()?, to.next()?.parse::<u32>().ok()?).into();
-    Some((partition, to.next()?.parse().ok()?))
 }
 
 /// Adds the batch in a record to the results of its partition. The batches for one partition are

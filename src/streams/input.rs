@@ -9,10 +9,10 @@
 //! back need not be stored or kept in memory: a sequence that falls behind reads them again.
 
 use super::operator::{Arrival, Functions, OnError, guard};
-use super::output::Source;
 use super::report::{Incident, Incidents};
 use super::{EventTime, Settings};
 use crate::broker::partition::{Partition, Reader};
+use crate::broker::topology::headers::Source;
 use crate::broker::topology::{InputPosition, Moment, Outlook, Writer};
 use crate::record::{RecordRef, Records, Timestamp, TimestampSource};
 use crate::storage::log::Revision;

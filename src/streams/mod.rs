@@ -69,10 +69,8 @@ mod task;
 mod test_driver;
 mod windows;
 
-pub(crate) use changelog::parse_destination;
 pub use operator::{OnError, Outcome};
 pub use output::Output;
-pub(crate) use output::Source;
 pub use process::Process;
 pub use report::ProcessStats;
 pub use state::State;

@@ -6,6 +6,7 @@ use super::operator::Failure;
 use super::test_driver::TestOutput;
 use crate::broker::partition::Partition;
 use crate::broker::topic::{Topic, dead_letter};
+use crate::broker::topology::headers::SOURCE_HEADER;
 use crate::broker::topology::{Moment, Phase};
 use crate::record::{
     AsRecord, Batch, BatchMark, BatchProducer, Header, Record, RecordRef, Timestamp,
@@ -13,12 +14,6 @@ use crate::record::{
 use crate::{Broker, Error, ErrorKind, Result, TypedTopic};
 use indexmap::IndexMap;
 use std::collections::BTreeMap;
-
-/// The header that says where a result comes from: `PROCESS PARTITION NUMBER TIME`.
-///
-/// The task numbers its results, which tells after a crash which of them were sent. The time is
-/// that of the result's [`Moment`], followed by a `t` if a timer has made the result.
-pub(super) const SOURCE_HEADER: &str = "annals.source";
 
 /// The prefix of the names of the headers that annals adds.
 const INTERNAL_HEADER_PREFIX: &str = "annals.";
@@ -28,61 +23,6 @@ pub(super) const BATCH_BYTES: usize = 64 << 10;
 
 /// The largest result or state. It has to fit into a checkpoint together with its headers.
 pub(super) const RECORD_BYTES_MAX: usize = 63 << 20;
-
-/// The parts of a [`SOURCE_HEADER`].
-pub(crate) struct Source<'a> {
-    /// `PROCESS PARTITION`
-    pub(super) task: &'a [u8],
-    number: &'a [u8],
-    time: &'a [u8],
-}
-
-impl<'a> Source<'a> {
-    #[inline]
-    pub(crate) fn of(record: &RecordRef<'a>) -> Option<Self> {
-        // The outbox puts this header first.
-        let first = record.headers().next()?;
-        let text = first.value.filter(|_| first.name == SOURCE_HEADER)?;
-        let mut parts = text.rsplitn(3, |byte| *byte == b' ');
-        Some(Self {
-            time: parts.next()?,
-            number: parts.next()?,
-            task: parts.next()?,
-        })
-    }
-
-    pub(crate) fn process_and_partition(&self) -> Option<(&'a str, usize)> {
-        let (process, partition) = str::from_utf8(self.task).ok()?.split_once(' ')?;
-        Some((process, partition.parse().ok()?))
-    }
-
-    pub(crate) fn number(&self) -> Option<u64> {
-        parse_digits(self.number)
-    }
-
-    #[inline]
-    pub(super) fn moment(&self) -> Option<Moment> {
-        let (time, phase) = match self.time.strip_suffix(b"t") {
-            Some(time) => (time, Phase::Timers),
-            None => (self.time, Phase::Records),
-        };
-        let millis = match time.strip_prefix(b"-") {
-            Some(digits) => 0_i64.checked_sub_unsigned(parse_digits(digits)?)?,
-            None => i64::try_from(parse_digits(time)?).ok()?,
-        };
-        let time = Timestamp::from_millis(millis);
-        Some(Moment { time, phase })
-    }
-}
-
-/// Parses a decimal number. Each result of a chain needs this, so it skips the check for UTF-8.
-#[inline]
-fn parse_digits(digits: &[u8]) -> Option<u64> {
-    digits.iter().try_fold(0_u64, |number, byte| {
-        let digit = byte.is_ascii_digit().then(|| u64::from(byte - b'0'))?;
-        number.checked_mul(10)?.checked_add(digit)
-    })
-}
 
 /// The results of one task since its last checkpoint.
 pub(super) struct Outbox {
@@ -179,7 +119,7 @@ impl Outbox {
         }
     }
 
-    /// What [`Source::task`] is for the results of this outbox.
+    /// What [`Source::task`](crate::broker::topology::headers::Source::task) is for the results of this outbox.
     pub(super) fn task(&self) -> &[u8] {
         &self.source[..self.source_prefix_len - 1]
     }

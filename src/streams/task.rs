@@ -6,10 +6,11 @@ use super::changelog::{Changelog, Restored, StoredResults};
 use super::copartition::KeySample;
 use super::input::{BufferedBytes, Input, Inputs, Next, Place, Turn};
 use super::operator::{Arrival, Failure, Functions, Operator, guard};
-use super::output::{Destination, Outbox, Sink, Source};
+use super::output::{Destination, Outbox, Sink};
 use super::state::{Extent, State};
 use crate::broker::partition::Partition;
 use crate::broker::topic::Topic;
+use crate::broker::topology::headers::Source;
 use crate::broker::topology::{
     Checkpoint, InputPosition, Moment, Outlook, StateForm, checkpoints_topic,
 };

@@ -371,6 +371,7 @@ impl Member {
     }
 
     /// Whether the member waits for a cluster to apply one of its commands.
+    #[cfg(feature = "streams")]
     pub(crate) fn has_commands_in_flight(&self) -> bool {
         self.state.lock().in_flight > 0
     }

@@ -22,6 +22,7 @@ mod assign;
 mod description;
 mod local;
 mod member;
+#[cfg(any(test, feature = "cluster", feature = "kafka"))]
 mod remote;
 mod sequencer;
 mod store;
@@ -41,8 +42,8 @@ pub(crate) use store::{LogRecords, OFFSETS_TOPIC};
 use crate::broker::partition::Partition;
 use crate::broker::replication::{self, Done, Waiting};
 use crate::coordinator::{
-    Command, Committed, CommittedOffset, Coordinator, Event, FactsOf, Host, MemberId, Millis,
-    SessionTimers, TopicFacts, ensure_group_name,
+    Command, Committed, CommittedOffset, Coordinator, Event, FactsOf, Host, MemberId, Members,
+    Millis, SessionTimers, TopicFacts, ensure_group_name,
 };
 use crate::record::TopicPartition;
 use crate::sys::receipt::Receipt;
@@ -50,7 +51,6 @@ use crate::sys::schedule::{Alarm, Schedule, Work};
 use crate::{ErrorKind, Result};
 use description::describe_members;
 use parking_lot::Mutex;
-use remote::RemoteGroup;
 use sequencer::{AtOnce, Sequencer};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashSet};
@@ -74,6 +74,7 @@ pub(crate) trait Topics: Send + Sync {
     fn offsets_partition(&self, create: bool) -> Result<Option<Partition>>;
 
     /// The leader epoch in which this broker coordinates remote members. `None` if it does not.
+    #[cfg(any(test, feature = "cluster", feature = "kafka"))]
     fn coordinator_epoch(&self) -> Option<u32>;
 }
 
@@ -95,7 +96,8 @@ pub(crate) struct Groups {
     /// The groups that consumers in this process use.
     in_use: Mutex<BTreeMap<Arc<str>, Weak<Group>>>,
     /// The groups with remote members. Entries come and go only under the coordinator's lock.
-    remote: Mutex<BTreeMap<Arc<str>, Arc<RemoteGroup>>>,
+    #[cfg(any(test, feature = "cluster", feature = "kafka"))]
+    remote: Mutex<BTreeMap<Arc<str>, Arc<remote::RemoteGroup>>>,
     sessions: Mutex<Sessions>,
     transactions: Mutex<TransactionWatch>,
 }
@@ -153,6 +155,7 @@ impl Groups {
             host: OnceLock::new(),
             member_count: AtomicU64::new(0),
             in_use: Mutex::default(),
+            #[cfg(any(test, feature = "cluster", feature = "kafka"))]
             remote: Mutex::default(),
             sessions: Mutex::default(),
             transactions: Mutex::default(),
@@ -257,6 +260,7 @@ impl Groups {
                     group.notify(&event, &mut effects.wakers);
                 }
             }
+            #[cfg(any(test, feature = "cluster", feature = "kafka"))]
             Event::Remote => self.notify_remote(&name, &mut effects.wakers),
             Event::Offset { .. } => {}
             Event::Transaction => effects.wakers.append(&mut self.transactions.lock().wakers),
@@ -340,6 +344,15 @@ impl Groups {
             }
             result => result,
         }
+    }
+
+    /// Looks at the members of a group. `read` must not call the groups or the broker.
+    pub(crate) fn read_members<T>(
+        &self,
+        name: &str,
+        read: impl FnOnce(Option<&Members>) -> T,
+    ) -> T {
+        read(self.coordinator.lock().members(name))
     }
 
     /// The names of the groups that have members or offsets, in order.

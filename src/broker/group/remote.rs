@@ -81,15 +81,6 @@ impl Groups {
         read(&self.coordinator.lock())
     }
 
-    /// Looks at the members of a group. `read` must not call the groups or the broker.
-    pub(crate) fn read_members<T>(
-        &self,
-        name: &str,
-        read: impl FnOnce(Option<&Members>) -> T,
-    ) -> T {
-        read(self.coordinator.lock().members(name))
-    }
-
     /// Like [`Groups::read_members`]. If `read` returns `None`, the next change calls `waker`.
     pub(crate) fn poll_members<T>(
         self: &Arc<Self>,

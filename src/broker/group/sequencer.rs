@@ -48,6 +48,7 @@ pub(super) trait Sequencer: Send + Sync {
     fn change(&self, groups: &Arc<Groups>, change: Change<'_>) -> Effects;
 
     /// Whether another broker can become the coordinator of remote members.
+    #[cfg(any(test, feature = "cluster", feature = "kafka"))]
     fn has_elections(&self) -> bool;
 }
 
@@ -70,6 +71,7 @@ impl Sequencer for Arc<dyn Replication> {
         Effects::default()
     }
 
+    #[cfg(any(test, feature = "cluster", feature = "kafka"))]
     fn has_elections(&self) -> bool {
         true
     }
@@ -107,6 +109,7 @@ impl Sequencer for AtOnce {
         apply(groups, BTreeMap::new(), change)
     }
 
+    #[cfg(any(test, feature = "cluster", feature = "kafka"))]
     fn has_elections(&self) -> bool {
         false
     }

@@ -14,11 +14,11 @@ pub(crate) use crate::record::Condition;
 pub use options::PartitionOptions;
 pub use reader::Reader;
 pub(crate) use reader::TRANSACTION_WAIT;
-#[cfg(any(feature = "cluster", feature = "client"))]
-pub(crate) use routed::AtEnd;
 #[cfg(feature = "cluster")]
 pub(crate) use routed::REPLICA_LEVEL;
-pub(crate) use routed::{ROOM_TIMEOUT, Route};
+pub(crate) use routed::ROOM_TIMEOUT;
+#[cfg(any(feature = "cluster", feature = "client"))]
+pub(crate) use routed::{AtEnd, Route};
 pub use segment::Segment;
 pub(crate) use state_log::{Change, Form, StateLog, with_repair_advice};
 
@@ -40,7 +40,7 @@ use crate::sys::disk::{Directory, RealDirectory};
 use crate::sys::health::{Activity, Health, Monitor};
 use crate::sys::receipt::{Appended, Durability, DurableLog, Receipt, Refused, Stored};
 use crate::{Error, ErrorKind, Result};
-use routed::Routed;
+use routed::{IfRoutes, Routed};
 use std::fmt;
 use std::ops::Range;
 use std::path::Path;
@@ -79,7 +79,7 @@ pub struct Partition(Target);
 enum Target {
     /// If another process writes the log, its offsets are current only after [`Log::refresh`].
     Local(Arc<Log>),
-    Routed(Arc<Routed>),
+    Routed(IfRoutes<Arc<Routed>>),
 }
 
 /// What has become of a producer's batch.
@@ -96,6 +96,10 @@ pub(crate) enum Handover {
 pub(crate) struct Bounds {
     pub(crate) start: u64,
     /// As [`Partition::last_stable_offset`].
+    #[cfg_attr(
+        not(feature = "streams"),
+        allow(dead_code, reason = "processes use it")
+    )]
     pub(crate) stable_end: u64,
     /// As [`Partition::durable_offset`].
     pub(crate) durable_end: u64,
@@ -1068,13 +1072,16 @@ impl Partition {
         Self(Target::Local(log))
     }
 
+    #[cfg(any(feature = "cluster", feature = "client"))]
     pub(crate) fn routed(
         id: TopicPartition,
         settings: TopicOptions,
         shared: &Arc<Shared>,
         route: Arc<dyn Route>,
     ) -> Self {
-        Self(Target::Routed(Routed::new(id, settings, shared, route)))
+        Self(Target::Routed(IfRoutes::new(Routed::new(
+            id, settings, shared, route,
+        ))))
     }
 
     /// Opens or creates the partition `id` of a broker. It is read-only if the broker is.
@@ -1328,8 +1335,13 @@ impl Partition {
     ///
     /// The caller has to call [`Partition::wake_readers`] when it has released its locks.
     #[inline]
+    #[cfg(feature = "streams")]
     pub(crate) fn store(&self, batch: &mut Batch, expected_end: Option<u64>) -> Result<Appended> {
-        store(self.own_log(STORES_LATER)?, batch, expected_end)
+        store(
+            self.own_log("gets the offsets of its records from its leader")?,
+            batch,
+            expected_end,
+        )
     }
 
     /// Stores a batch and empties it, if that needs no waiting: neither for room, nor for a leader.
@@ -1463,6 +1475,7 @@ impl Partition {
     ///
     /// They may linger in a producer, which may be on another broker. Or their write has failed,
     /// and recovery may find them.
+    #[cfg(feature = "streams")]
     pub(crate) fn may_lack_records(&self) -> bool {
         match &self.0 {
             Target::Local(log) => {
@@ -1579,7 +1592,7 @@ impl Partition {
     ) -> Result<()> {
         let routed = partitions.into_iter().filter_map(|it| match &it.0 {
             Target::Local(_) => None,
-            Target::Routed(routed) => Some(routed),
+            Target::Routed(routed) => Some(&**routed),
         });
         Routed::refresh_all(&Vec::from_iter(routed), freshness)
     }
@@ -1747,9 +1760,6 @@ fn unsupported_in_cluster(refusal: &str) -> Error {
         "a partition of a cluster or of a connected broker {refusal}"
     )
 }
-
-/// Why a routed partition has no [`Partition::store`].
-const STORES_LATER: &str = "gets the offsets of its records from its leader";
 
 #[inline(always)]
 fn store(log: &Log, batch: &mut Batch, expected_end: Option<u64>) -> Result<Appended> {

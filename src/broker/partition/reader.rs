@@ -1,6 +1,6 @@
 //! The public reader of a partition.
 
-use super::routed::{AtEnd, REPLICA_LEVEL, Routed};
+use super::routed::{AtEnd, IfRoutes, REPLICA_LEVEL, Routed};
 use super::{Partition, Target};
 use crate::error::unless;
 use crate::record::{
@@ -69,7 +69,7 @@ pub struct Reader {
 
 enum Source {
     Log(LogReader),
-    Routed(Box<RoutedReader>),
+    Routed(IfRoutes<Box<RoutedReader>>),
 }
 
 impl Reader {
@@ -86,9 +86,9 @@ impl Reader {
         Self::new(Source::Log(LogReader::new(log, from)))
     }
 
-    pub(super) fn routed(partition: &Arc<Routed>, from: u64) -> Self {
-        Self::new(Source::Routed(Box::new(RoutedReader {
-            partition: partition.clone(),
+    pub(super) fn routed(partition: &IfRoutes<Arc<Routed>>, from: u64) -> Self {
+        Self::new(Source::Routed(partition.wrap(Box::new(RoutedReader {
+            partition: Arc::clone(partition),
             position: from,
             until: u64::MAX,
             isolation: Isolation::default(),
@@ -99,7 +99,7 @@ impl Reader {
             purges: None,
             steps: Vec::new(),
             has_failed: false,
-        })))
+        }))))
     }
 
     /// Ends before the record with the offset `until`.
@@ -259,7 +259,9 @@ impl Source {
     fn partition(&self) -> Partition {
         match self {
             Self::Log(reader) => Partition::local(reader.log().clone()),
-            Self::Routed(reader) => Partition(Target::Routed(reader.partition.clone())),
+            Self::Routed(reader) => {
+                Partition(Target::Routed(reader.wrap(reader.partition.clone())))
+            }
         }
     }
 

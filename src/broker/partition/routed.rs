@@ -21,7 +21,7 @@ use crate::sys::health::{Activity, Health, Monitor};
 use crate::sys::receipt::{Durability, FirstError, Pending, Receipt};
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
-use std::ops::Range;
+use std::ops::{Deref, DerefMut, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Waker;
@@ -99,6 +99,42 @@ pub(crate) trait Route: Send + Sync {
     /// How long a call waits that can do with the last known offsets.
     fn refresh_timeout(&self) -> Duration {
         self.timeout().min(REFRESH_TIMEOUT)
+    }
+}
+
+/// A value that exists only in a build with routes. Without the features `cluster` and `client`, the
+/// compiler knows that no partition is routed, and leaves out all code for that case.
+#[derive(Clone)]
+pub(super) struct IfRoutes<T>(T, HasRoutes);
+
+#[cfg(any(feature = "cluster", feature = "client"))]
+type HasRoutes = ();
+#[cfg(not(any(feature = "cluster", feature = "client")))]
+type HasRoutes = std::convert::Infallible;
+
+impl<T> IfRoutes<T> {
+    #[cfg(any(feature = "cluster", feature = "client"))]
+    pub(super) fn new(value: T) -> Self {
+        Self(value, ())
+    }
+
+    /// Wraps another value, which this one shows to be possible.
+    pub(super) fn wrap<U>(&self, value: U) -> IfRoutes<U> {
+        IfRoutes(value, self.1)
+    }
+}
+
+impl<T> Deref for IfRoutes<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+impl<T> DerefMut for IfRoutes<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.0
     }
 }
 

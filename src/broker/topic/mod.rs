@@ -18,6 +18,7 @@ mod renewal;
 #[cfg(feature = "cluster")]
 pub(crate) use renewal::Replacement;
 
+#[cfg(feature = "streams")]
 pub(crate) use dead_letter::dead_letter;
 #[cfg(any(feature = "http", feature = "kafka"))]
 pub(crate) use name::USERS_TOPIC;
@@ -25,7 +26,7 @@ pub(crate) use name::check_name;
 #[cfg(any(feature = "cluster", feature = "kafka"))]
 pub(crate) use name::{ACLS_TOPIC, LOST_ACLS_KEY, is_for_security};
 
-use crate::broker::partition::{Partition, Route};
+use crate::broker::partition::Partition;
 use crate::error::{Reason, unless};
 use crate::record::TopicPartition;
 use crate::storage::log::journal::PartitionKey;
@@ -465,14 +466,11 @@ impl Topic {
     }
 
     /// The routed handle of a partition. The first call creates it with `route`.
-    #[cfg_attr(
-        not(feature = "cluster"),
-        allow(dead_code, reason = "only a cluster has routes")
-    )]
+    #[cfg(any(feature = "cluster", feature = "client"))]
     pub(crate) fn routed_partition(
         &self,
         partition: u32,
-        route: impl FnOnce(WeakTopic) -> Arc<dyn Route>,
+        route: impl FnOnce(WeakTopic) -> Arc<dyn crate::broker::partition::Route>,
     ) -> Result<Partition> {
         let mut routed = self.inner.routed.lock();
         // Under the lock, so that closing the topic and changing its options find the new handle.

@@ -1,6 +1,10 @@
 //! The record that completes a checkpoint: the progress of one task of a process.
 //!
 //! `docs/format.md` describes the log in which these records are stored.
+#![cfg_attr(
+    not(feature = "streams"),
+    allow(dead_code, reason = "backups use only a part")
+)]
 
 use crate::broker::partition::Partition;
 use crate::record::{RecordRef, Timestamp};

@@ -5,7 +5,7 @@ use crate::broker::group::GroupDescription;
 use crate::broker::partition::{AtEnd, Condition, Partition, Route};
 use crate::broker::replication::{Done, Waiting};
 use crate::broker::topic::{PartitionSource, Topic, check_name};
-use crate::broker::{Alteration, Backend, Broker, GroupBackend, Leaders, TransactionBackend};
+use crate::broker::{Alteration, Backend, Broker, GroupBackend, TransactionBackend};
 use crate::kafka::client::appends::{Appends, Queue};
 use crate::kafka::client::descriptions;
 use crate::kafka::client::errors::{check, is_transient, is_unknown_topic, only, with_kind};
@@ -179,7 +179,8 @@ impl Backend for Client {
         self.reads.catch_up();
     }
 
-    fn leaders(&self) -> Result<Leaders> {
+    #[cfg(any(test, feature = "cluster", feature = "kafka"))]
+    fn leaders(&self) -> Result<crate::broker::Leaders> {
         Err(serves_nobody())
     }
 
@@ -217,6 +218,7 @@ impl Backend for Client {
     }
 }
 
+#[cfg(any(test, feature = "cluster", feature = "kafka"))]
 fn serves_nobody() -> Error {
     error!(
         Unsupported,
