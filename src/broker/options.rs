@@ -6,7 +6,7 @@ use crate::broker::topic::{UNNAMED, deletion};
 use crate::record::TopicPartition;
 use crate::storage::log::{Cleanup, Shared, SharedOptions};
 use crate::sys::clock::Clock;
-use crate::sys::disk::{Directory, Lock, RealDirectory, WriteMode};
+use crate::sys::disk::{Directory, Lock, MemoryDirectory, RealDirectory, WriteMode};
 use crate::sys::health::Activity;
 use crate::sys::schedule::{self, Maintenance};
 use crate::{Cause, Result};
@@ -246,10 +246,8 @@ impl BrokerOptions {
     /// # Errors
     /// `Io` if the background thread cannot be started. With the option `cluster`, also the errors
     /// that are listed there.
-    #[cfg(feature = "sim")]
     pub fn open_in_memory(self) -> Result<Broker> {
-        let disk = crate::sys::disk::SimDisk::new(self.shared.seed.unwrap_or(0));
-        self.open_in(disk.root())
+        self.open_in(MemoryDirectory::root())
     }
 
     /// Opens the broker at `path` for reading.

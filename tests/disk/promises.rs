@@ -2,13 +2,14 @@
 
 use crate::support::{TempDir, repeat, size, skip_under_wine};
 use annals::ErrorKind;
-use annals::disk::{Directory, File, RealDirectory, SimDisk, WriteMode};
+use annals::disk::{Directory, File, MemoryDirectory, RealDirectory, SimDisk, WriteMode};
 use fastrand::Rng;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Calls `test` with each kind of directory.
 fn for_each_disk(test: impl Fn(Arc<dyn Directory>)) {
+    test(MemoryDirectory::root());
     test(SimDisk::new(1).root());
     test(SimDisk::windows(1).root());
     for mode in [

@@ -1,18 +1,20 @@
 //! Files and directories, behind two traits, so that tests can replace the disk.
 //!
-//! [`RealDirectory`] is a directory of the operating system. `SimDisk` (feature `sim`) is a disk in
-//! memory whose power can be cut.
+//! [`RealDirectory`] is a directory of the operating system, and [`MemoryDirectory`] is one in memory.
+//! `SimDisk` (feature `sim`) is a disk in memory whose power can be cut.
 #![allow(
     unsafe_code,
     reason = "mapped memory and calls of Windows; each contract is stated where it is relied on"
 )]
 
+mod memory;
 mod portable;
 mod real;
 #[cfg(feature = "sim")]
 pub(crate) mod sim;
 mod window;
 
+pub use memory::MemoryDirectory;
 pub(crate) use real::open_files_limit;
 pub use real::{RealDirectory, WriteMode};
 #[cfg(feature = "sim")]
