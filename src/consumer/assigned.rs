@@ -59,11 +59,11 @@ pub(super) struct Assigned {
     pub(super) truncations: u64,
     /// The query for where to begin, while only the leader can tell and has not responded.
     lookup: Option<(Partition, Receipt<Offsets>)>,
-    /// Reads `log`, and goes on behind `rest`.
+    /// Reads `log`, and goes on behind `prefetched`.
     pub(super) reader: Option<Reader>,
     /// What was read and did not fit into a poll.
-    pub(super) rest: Records,
-    /// The memory of the last read, as long as `rest` or the reader keeps it.
+    pub(super) prefetched: Records,
+    /// The memory of the last read, as long as `prefetched` or the reader keeps it.
     pub(super) read_ahead_len: usize,
     /// The partition waits for memory to read into. The lowest ticket gets it first.
     pub(super) ticket: Option<u64>,
@@ -289,7 +289,7 @@ impl Assigned {
         self.progress = Progress::at(position);
         reader.set_truncations(all.truncations);
         self.truncations = all.truncations;
-        (self.position, self.rest, self.is_idle) = (position, Records::default(), false);
+        (self.position, self.prefetched, self.is_idle) = (position, Records::default(), false);
         self.read_ahead_len = 0;
         Ok(())
     }
@@ -299,7 +299,7 @@ impl Assigned {
         if let Some(reader) = &mut self.reader {
             reader.release(self.position);
         }
-        (self.rest, self.read_ahead_len) = (Records::default(), 0);
+        (self.prefetched, self.read_ahead_len) = (Records::default(), 0);
     }
 
     /// Goes back to a record that was taken, so that a later read returns it again.
@@ -318,14 +318,19 @@ impl Assigned {
         if let Some(end) = self.end {
             return self.next_len_before(end, options);
         }
-        Ok((!self.rest.is_empty() || self.fetch(options)?).then(|| self.rest.first_len()))
+        Ok((!self.prefetched.is_empty() || self.fetch(options)?)
+            .then(|| self.prefetched.first_len()))
     }
 
     #[cold]
     fn next_len_before(&mut self, end: u64, options: &ConsumerOptions) -> Result<Option<usize>> {
-        if !self.is_at_end() && (!self.rest.is_empty() || self.fetch(options)?) {
-            if self.rest.first().is_some_and(|first| first.offset() < end) {
-                return Ok(Some(self.rest.first_len()));
+        if !self.is_at_end() && (!self.prefetched.is_empty() || self.fetch(options)?) {
+            if self
+                .prefetched
+                .first()
+                .is_some_and(|first| first.offset() < end)
+            {
+                return Ok(Some(self.prefetched.first_len()));
             }
             self.position = self.position.max(end);
         }
@@ -336,10 +341,10 @@ impl Assigned {
     /// Returns that record, and others up to these limits.
     pub(super) fn take(&mut self, mut count_max: usize, bytes_max: usize) -> Records {
         if let Some(end) = self.end {
-            let wanted = self.rest.iter().take(count_max);
+            let wanted = self.prefetched.iter().take(count_max);
             count_max = wanted.take_while(|record| record.offset() < end).count();
         }
-        let records = self.rest.split_to(count_max, bytes_max);
+        let records = self.prefetched.split_to(count_max, bytes_max);
         self.position = records.next_offset().unwrap_or(self.position);
         self.release_if_at_end();
         records
@@ -353,7 +358,7 @@ impl Assigned {
         }
     }
 
-    /// Reads until there are records in `rest`. Returns `false` at the end of what the consumer may
+    /// Reads until there are records in `prefetched`. Returns `false` at the end of what the consumer may
     /// see.
     fn fetch(&mut self, options: &ConsumerOptions) -> Result<bool> {
         self.read_ahead_len = 0;
@@ -371,7 +376,7 @@ impl Assigned {
                     // could be committed.
                     self.committed.get_or_insert(self.position);
                     self.read_ahead_len = records.memory_len();
-                    self.rest = records;
+                    self.prefetched = records;
                     return Ok(true);
                 }
                 Ok(None) => {

@@ -245,7 +245,7 @@ impl Queue {
         self.sleeper.clear_woken();
         forget_declined(consumer);
         // An error that comes in each round must not keep the stream from stopping.
-        let followed = consumer.follow();
+        let followed = consumer.rebalance_and_commit();
         self.ready
             .retain(|(lease, _)| !lease.0.is_void.load(Relaxed));
         let waker = Waker::from(self.sleeper.clone());

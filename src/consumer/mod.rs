@@ -124,11 +124,11 @@ impl Consumer {
     /// After an error about one partition, its position is the same, and the next poll goes on with
     /// the others.
     pub fn poll(&mut self, timeout: Duration) -> Result<Records> {
-        let found = self.look()?;
+        let found = self.try_poll()?;
         if found.is_some() || timeout.is_zero() {
             return Ok(found.unwrap_or_default());
         }
-        let found = sleep_until(Some(timeout), |waker| self.poll_with(waker, Self::look));
+        let found = sleep_until(Some(timeout), |waker| self.poll_with(waker, Self::try_poll));
         self.sleeper.stop_waiting();
         found.unwrap_or_else(|| Ok(Records::default()))
     }
@@ -181,7 +181,7 @@ impl Consumer {
         if budget.must_yield(context.waker()) {
             return Poll::Pending;
         }
-        let Some(found) = self.poll_with(context.waker(), Self::look) else {
+        let Some(found) = self.poll_with(context.waker(), Self::try_poll) else {
             return Poll::Pending;
         };
         budget.spend(found.as_ref().map_or(0, Records::len));
@@ -253,12 +253,14 @@ impl Consumer {
 
     /// Returns records, or nothing because the consumer was woken or has ended. `None`: it has to
     /// wait.
-    fn look(&mut self) -> Result<Option<Records>> {
+    fn try_poll(&mut self) -> Result<Option<Records>> {
         if self.wakeup.take() {
             return Ok(Some(Records::default()));
         }
         let (count_max, bytes_max) = (self.options.poll_records_max, self.options.poll_bytes_max);
-        let records = self.follow().and_then(|()| self.read(count_max, bytes_max));
+        let records = self
+            .rebalance_and_commit()
+            .and_then(|()| self.read(count_max, bytes_max));
         let records = records.inspect_err(|_| self.note_failed_poll())?;
         if self.group.is_some() && !records.is_empty() {
             self.note_poll(&records);
@@ -269,7 +271,7 @@ impl Consumer {
 
     /// What a poll does before it reads: it goes back after an abort, follows the group, and
     /// commits if that is due.
-    fn follow(&mut self) -> Result<()> {
+    fn rebalance_and_commit(&mut self) -> Result<()> {
         self.options.broker.check()?;
         let mut rewound = Ok(());
         if self.options.can_join_transactions() {

@@ -70,7 +70,7 @@ impl ReadAhead {
     /// Begins the turn of a partition. After `Now`, the caller has to call `end_turn`.
     pub(super) fn begin_turn(&mut self, assigned: &mut Assigned) -> Admission {
         self.len -= assigned.read_ahead_len;
-        if !assigned.rest.is_empty() {
+        if !assigned.prefetched.is_empty() {
             return Admission::Now;
         }
         let has_room = self.len < self.len_max;

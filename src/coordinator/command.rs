@@ -81,7 +81,7 @@ pub(crate) enum Action {
     /// The leader of the classic members says what each of them gets in `generation`.
     Sync {
         generation: i32,
-        shares: BTreeMap<MemberId, Share>,
+        shares: BTreeMap<MemberId, ClassicAssignment>,
     },
     /// Replaces the profile of a member of KIP-848.
     Update(Profile),
@@ -153,7 +153,7 @@ pub(crate) struct Pattern {
 
 /// What the leader of the classic members gives to one of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Share {
+pub(crate) struct ClassicAssignment {
     pub(crate) bytes: Metadata,
     /// The partitions that the bytes name, if the server can read them. Only descriptions use this.
     pub(crate) partitions: Vec<TopicPartition>,
@@ -184,7 +184,7 @@ impl Action {
             Self::Join { profile, .. } | Self::Rejoin { profile, .. } | Self::Update(profile) => {
                 profile.remote_bytes()
             }
-            Self::Sync { shares, .. } => shares.values().map(Share::size).sum(),
+            Self::Sync { shares, .. } => shares.values().map(ClassicAssignment::size).sum(),
             _ => 0,
         }
     }
@@ -223,7 +223,7 @@ impl Profile {
     }
 }
 
-impl Share {
+impl ClassicAssignment {
     /// About how much memory it takes.
     pub(super) fn size(&self) -> usize {
         ENTRY_BYTES + self.bytes.0.len() + partitions_size(&self.partitions)

@@ -27,7 +27,7 @@ pub(crate) use command::{
     Subscription, Takeover, Targets,
 };
 #[cfg(any(test, feature = "kafka"))]
-pub(crate) use command::{Classic, Metadata, Remote, Share};
+pub(crate) use command::{Classic, ClassicAssignment, Metadata, Remote};
 #[cfg(any(test, feature = "cluster", feature = "kafka"))]
 pub(crate) use members::remote::Duty;
 pub(crate) use members::{Members, Presence, replaced};

@@ -21,7 +21,7 @@ use super::state::{Extent, Migrations, State, Store};
 use crate::broker::partition::{Freshness, Partition};
 use crate::broker::topology::headers::{TO_HEADER, parse_destination};
 use crate::broker::topology::{CHECKPOINT_HEADER, Checkpoint, VERSION};
-use crate::record::{Batch, Header, Record, RecordRef, Records, Timestamp, TopicPartition};
+use crate::record::{Batch, Header, Record, RecordRef, Records, Timestamp};
 use crate::{Error, Result};
 use std::collections::HashMap;
 use std::time::Duration;

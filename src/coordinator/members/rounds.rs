@@ -20,7 +20,7 @@
 use super::{Member, Members, may_take, unknown_member};
 use crate::Result;
 use crate::coordinator::Event;
-use crate::coordinator::command::{MemberId, Ownership, Profile, Share, Takeover};
+use crate::coordinator::command::{ClassicAssignment, MemberId, Ownership, Profile, Takeover};
 use crate::error::Reason;
 use crate::record::TopicPartition;
 use serde::{Deserialize, Serialize};
@@ -40,7 +40,7 @@ pub(crate) struct Round {
     /// The member that assigns in this generation. `None` if the group is mixed.
     pub(crate) leader: Option<MemberId>,
     /// `None` until this generation has its assignment. Empty if the group is mixed.
-    pub(crate) shares: Option<BTreeMap<MemberId, Share>>,
+    pub(crate) shares: Option<BTreeMap<MemberId, ClassicAssignment>>,
     /// The members that wait for the next generation.
     pub(crate) joined: BTreeSet<MemberId>,
 }
@@ -91,7 +91,11 @@ impl Members {
     ///
     /// # Errors
     /// `Conflict` if the member has to join the next round. Otherwise as `ensure_generation`.
-    pub(crate) fn share(&self, id: &MemberId, generation: i32) -> Result<Option<Share>> {
+    pub(crate) fn share(
+        &self,
+        id: &MemberId,
+        generation: i32,
+    ) -> Result<Option<ClassicAssignment>> {
         let round = self.ensure_generation(id, generation)?;
         let shares = match &round.shares {
             Some(shares) if !round.joined.contains(id) => shares,
@@ -156,7 +160,12 @@ impl Members {
     }
 
     /// Stores the shares, if they come from the leader of a generation that still waits for them.
-    pub(super) fn sync(&mut self, id: &MemberId, seen: i32, shares: &BTreeMap<MemberId, Share>) {
+    pub(super) fn sync(
+        &mut self,
+        id: &MemberId,
+        seen: i32,
+        shares: &BTreeMap<MemberId, ClassicAssignment>,
+    ) {
         if let Some(round) = &mut self.round
             && round.phase == Phase::Syncing
             && round.generation == seen

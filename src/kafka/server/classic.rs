@@ -4,7 +4,7 @@
 //! the bytes of these requests, so the coordinator works the same in a build without a server.
 
 use crate::coordinator::{
-    Action, Classic, Host, MemberId, Members, Metadata, Phase, Profile, Remote, Share,
+    Action, Classic, ClassicAssignment, Host, MemberId, Members, Metadata, Phase, Profile, Remote,
     Subscription, rebalancing,
 };
 use crate::kafka::server::access::Operation;
@@ -301,7 +301,7 @@ async fn sync(call: &Call, request: &SyncGroupRequest) -> Answer<SyncGroupRespon
     if must_assign {
         let sent = request.assignments.iter();
         let shares = sent.map(|it| (Arc::from(&*it.member_id), &it.assignment));
-        let shares = shares.map(|(id, bytes)| (id, to_share(bytes, &protocol_type)));
+        let shares = shares.map(|(id, bytes)| (id, to_assignment(bytes, &protocol_type)));
         let shares = shares.collect();
         group
             .submit(&id, Action::Sync { generation, shares })
@@ -323,7 +323,7 @@ async fn sync(call: &Call, request: &SyncGroupRequest) -> Answer<SyncGroupRespon
     }))
 }
 
-fn to_share(bytes: &Bytes, protocol_type: &str) -> Share {
+fn to_assignment(bytes: &Bytes, protocol_type: &str) -> ClassicAssignment {
     let mut partitions = Vec::new();
     if protocol_type == CONSUMER
         && let Some(share) = wire::decode_embedded::<ConsumerProtocolAssignment>(bytes.clone())
@@ -332,7 +332,7 @@ fn to_share(bytes: &Bytes, protocol_type: &str) -> Share {
         partitions = to_partitions(topics.map(|it| (&*it.topic, &*it.partitions)));
     }
     let bytes = Metadata(bytes.to_vec());
-    Share { bytes, partitions }
+    ClassicAssignment { bytes, partitions }
 }
 
 pub(crate) async fn heartbeat(call: Call, request: HeartbeatRequest) -> HeartbeatResponse {

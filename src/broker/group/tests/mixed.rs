@@ -7,8 +7,8 @@ use super::model::TopicList;
 use super::{names, partition};
 use crate::broker::group::{Assignor, Groups, Member, MemberOptions};
 use crate::coordinator::{
-    Action, Classic, Command, Host, MemberId, Members, Metadata, Phase, Profile, Remote, Share,
-    Subscription, TopicFacts, to_wire_epoch,
+    Action, Classic, ClassicAssignment, Command, Host, MemberId, Members, Metadata, Phase, Profile,
+    Remote, Subscription, TopicFacts, to_wire_epoch,
 };
 use crate::support::{repeat, size};
 use crate::sys::clock::{Clock, Timestamp};
@@ -41,7 +41,7 @@ enum Stage {
     MustJoin,
     AwaitsJoin,
     /// A leader has its shares.
-    MustSync(i32, Option<BTreeMap<MemberId, Share>>),
+    MustSync(i32, Option<BTreeMap<MemberId, ClassicAssignment>>),
     HasShare(i32, Partitions),
     Works(i32),
 }
@@ -89,14 +89,14 @@ fn profile(owned: Option<&Partitions>) -> Profile {
 }
 
 /// As a cooperative assignor does, this holds back a partition that another member still owns.
-fn lead(members: &Members, ids: &BTreeSet<MemberId>) -> BTreeMap<MemberId, Share> {
+fn lead(members: &Members, ids: &BTreeSet<MemberId>) -> BTreeMap<MemberId, ClassicAssignment> {
     let owned = |id: &MemberId| members.get(id)?.profile.classic()?.owned.as_ref();
     let mut shares = BTreeMap::new();
     for (number, id) in (0..PARTITION_COUNT).zip(ids.iter().cycle()) {
         let partition = partition("a", number);
         let mut others = ids.iter().filter(|other| *other != id).filter_map(owned);
         if !others.any(|owned| owned.contains(&partition)) {
-            let share = shares.entry(id.clone()).or_insert(Share {
+            let share = shares.entry(id.clone()).or_insert(ClassicAssignment {
                 bytes: Metadata(Vec::new()),
                 partitions: Vec::new(),
             });
