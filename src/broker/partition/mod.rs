@@ -459,24 +459,30 @@ impl Partition {
             // names the offset again, that is only the end of a marker or an aborted transaction.
             let is_bound = tried.replace(last) == Some(last);
             let start = if is_bound { offsets.log_start } else { last };
-            match unless(ErrorKind::OutOfRange, self.last_record_in(start..last + 1))? {
+            let found = self.find_last(start..last + 1, |records| Ok(Some(only_last(records))));
+            match unless(ErrorKind::OutOfRange, found)? {
                 Some(found) if found.is_some() || is_bound => return Ok(found),
                 _ => {}
             }
         }
     }
 
-    /// Reads growing ranges from the end of `offsets` backwards, until one has a record.
-    fn last_record_in(&self, mut offsets: Range<u64>) -> Result<Option<Records>> {
+    /// The last thing that `select` finds in the records with these offsets. A log can only be read
+    /// forward, so this reads growing ranges from the end backwards.
+    pub(crate) fn find_last<T>(
+        &self,
+        mut offsets: Range<u64>,
+        select: impl Fn(Records) -> Result<Option<T>>,
+    ) -> Result<Option<T>> {
         let mut width = 1_u64;
         while !offsets.is_empty() {
             let start = offsets.end.saturating_sub(width).max(offsets.start);
             let (mut reader, mut last) = (self.read(start), None);
             while let Some(records) = reader.next_before(offsets.end)? {
-                last = Some(records);
+                last = select(records)?.or(last);
             }
-            if let Some(records) = last {
-                return Ok(Some(only_last(records)));
+            if last.is_some() {
+                return Ok(last);
             }
             offsets.end = start;
             width = width.saturating_mul(8);

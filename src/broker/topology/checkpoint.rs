@@ -7,7 +7,7 @@
 )]
 
 use crate::broker::partition::Partition;
-use crate::record::{RecordRef, Timestamp};
+use crate::record::{RecordRef, Records, Timestamp};
 use crate::storage::log::Revision;
 use crate::{Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
@@ -220,22 +220,14 @@ impl Checkpoint {
     }
 
     /// Like [`Checkpoint::find_last`], among the records before `end`.
-    pub(crate) fn find_before(log: &Partition, mut end: u64) -> Result<Self> {
+    pub(crate) fn find_before(log: &Partition, end: u64) -> Result<Self> {
         let log_start = log.log_start_offset();
-        let mut step = 16_u64;
-        while end > log_start {
-            let from = end.saturating_sub(step).max(log_start);
-            let mut last = None;
-            for records in log.read(from).until(end) {
-                for record in &records? {
-                    last = Self::parse(&record)?.or(last);
-                }
-            }
-            if let Some(last) = last {
-                return Ok(last);
-            }
-            end = from;
-            step = step.saturating_mul(16);
+        let last_of = |records: Records| {
+            let mut checkpoints = records.iter().filter_map(|it| Self::parse(&it).transpose());
+            checkpoints.try_fold(None, |_, checkpoint| checkpoint.map(Some))
+        };
+        if let Some(last) = log.find_last(log_start..end, last_of)? {
+            return Ok(last);
         }
         if log_start > 0 {
             bail!(
