@@ -22,12 +22,12 @@ mod snapshot;
 mod target;
 mod transactions;
 
-use crate::broker::group::OFFSETS_TOPIC;
 use crate::broker::{Broker, CLUSTER_DIRECTORY, TRANSACTIONS_TOPIC, UNFINISHED_BACKUP};
 use crate::error::unless;
 use crate::record::TopicPartition;
 use crate::storage::log::journal::{self, FileName, PartitionKey};
 use crate::storage::log::state::StateFile;
+use crate::storage::topic_kind::OFFSETS_TOPIC;
 use crate::sys::disk::{Directory, RealDirectory};
 
 use crate::broker::topic::{self, UNNAMED, check_name};

@@ -2,12 +2,12 @@
 //! other brokers.
 
 use super::{Broker, refuse_own, too_many_topics};
-use crate::broker::group::OFFSETS_TOPIC;
 use crate::broker::topic::name::NewNames;
 use crate::broker::topic::{PartitionSource, Topic, deletion, erase_from_journal};
 use crate::error::{Reason, unless};
 use crate::storage::log::Shared;
 use crate::storage::settings::{Compaction, TopicDefinition, TopicOptions};
+use crate::storage::topic_kind::OFFSETS_TOPIC;
 use crate::sys::disk::Directory;
 use crate::sys::health::Activity;
 use crate::sys::wait::Watermark;

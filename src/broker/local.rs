@@ -8,8 +8,8 @@ use crate::broker::partition::Partition;
 use crate::broker::topic::{PartitionSource, Removal, Topic};
 use crate::coordinator::TransactionCommand;
 use crate::error::unless;
-use crate::storage::log::is_internal_name;
 use crate::storage::settings::{TopicDefinition, TopicOptions};
+use crate::storage::topic_kind::TopicKind;
 use crate::sys::health::Activity;
 use crate::sys::receipt::Receipt;
 use crate::{ErrorKind, Result};
@@ -32,7 +32,7 @@ impl Backend for Local {
     ) -> Result<Topic> {
         let (directory, definition) = (broker.directory()?, TopicDefinition::new(id, options));
         // No group reads an internal topic.
-        if is_internal_name(name) {
+        if TopicKind::of(name) == TopicKind::Internal {
             return directory.create(name, &definition, Creator::Annals);
         }
         let topic = directory.create(name, &definition, Creator::User);

@@ -54,19 +54,20 @@ pub(crate) use transaction_log::{TRANSACTIONS_TOPIC, decode_transaction};
 
 pub(crate) use transactions::{Holder, TransactionBackend};
 
-use crate::broker::group::{Effects, GroupDescription, Groups, OFFSETS_TOPIC};
+use crate::broker::group::{Effects, GroupDescription, Groups};
 use crate::broker::partition::{Partition, PartitionStats};
 use crate::coordinator::TopicFacts;
 use crate::error::{Reason, unless};
 use crate::record::TopicPartition;
 use crate::storage::log::Shared;
 use crate::storage::settings::TopicOptions;
+use crate::storage::topic_kind::{OFFSETS_TOPIC, TopicKind};
 use crate::sys::clock::Clock;
 use crate::sys::disk::{Directory, Lock};
 use crate::sys::health::{Activity, Health, Monitor};
 use crate::sys::receipt::Receipt;
 
-use crate::broker::topic::{PartitionSource, Removal, Topic, check_name};
+use crate::broker::topic::{Removal, Topic, check_name};
 use crate::broker::topology::Topology;
 use crate::sys::schedule::{Alarm, Maintenance, Schedule, Work};
 use crate::sys::wait::Watermark;
@@ -964,7 +965,7 @@ impl Broker {
 
 /// Checks a name that a user has given.
 fn refuse_own(name: &str) -> Result<()> {
-    if name == OFFSETS_TOPIC {
+    if TopicKind::of(name) == TopicKind::Offsets {
         let error = error!(
             InvalidInput,
             "the topic {name} belongs to annals: it holds the offsets of the groups"

@@ -4,7 +4,7 @@ use super::{Backend, Broker, BrokerOptions, Inner};
 use crate::broker::topic::Topic;
 use crate::storage::log::Shared;
 use crate::storage::settings::TopicOptions;
-use crate::sys::disk::{Directory, Lock};
+use crate::sys::disk::Lock;
 use crate::{Error, Result};
 use std::sync::Arc;
 

@@ -3,8 +3,8 @@
 use super::{Broker, refuse_own};
 use crate::broker::topic::Topic;
 use crate::error::unless;
-use crate::storage::log::is_internal_name;
 use crate::storage::settings::{Compaction, Retention, TopicOptions};
+use crate::storage::topic_kind::TopicKind;
 use crate::{Cause, ErrorKind, Result};
 
 /// Whether a change is checked for what it would break.
@@ -108,7 +108,7 @@ fn list_processes(names: &[String]) -> String {
 
 /// Fails unless a user's topic can have this name.
 pub(super) fn refuse_internal(name: &str) -> Result<()> {
-    if is_internal_name(name) {
+    if TopicKind::of(name) == TopicKind::Internal {
         return Err(crate::storage::log::belongs_to_annals(name));
     }
     refuse_own(name)

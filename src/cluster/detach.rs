@@ -12,7 +12,7 @@
 use crate::broker::group::replace_stored_offsets;
 use crate::broker::partition::{Condition, Partition};
 use crate::broker::replication::{CATALOG, Command};
-use crate::broker::topic::{ACLS_TOPIC, LOST_ACLS_KEY, Removal, Topic, UNNAMED, USERS_TOPIC};
+use crate::broker::topic::{LOST_ACLS_KEY, Removal, Topic, UNNAMED};
 use crate::broker::topology::{Checkpoint, process_of_checkpoints};
 use crate::broker::{Broker, BrokerOptions, CLUSTER_DIRECTORY, Peers, TRANSACTIONS_TOPIC};
 use crate::cluster::catch_up::read_records;
@@ -30,6 +30,7 @@ use crate::record::{
 };
 use crate::storage::log::{OffsetQuery, Purges};
 use crate::storage::shard_map::SHARD_COUNT_MAX;
+use crate::storage::topic_kind::{ACLS_TOPIC, USERS_TOPIC};
 use crate::sys::disk::Directory;
 use crate::sys::receipt::Durability;
 use crate::sys::schedule::Maintenance;

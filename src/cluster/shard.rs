@@ -2,7 +2,6 @@
 //! state machine. As leader, it also changes the membership of the group.
 
 use crate::broker::CLUSTER_DIRECTORY;
-use crate::broker::group::OFFSETS_TOPIC;
 use crate::broker::partition::Partition;
 use crate::broker::replication::{CATALOG, Command, diverged};
 use crate::broker::topic::{STEP_PARTITIONS, check_name};
@@ -28,6 +27,7 @@ use crate::cluster::types::{
 };
 use crate::storage::log::{Cleanup, Shared, SharedOptions};
 use crate::storage::settings::{Retention, TopicOptions};
+use crate::storage::topic_kind::OFFSETS_TOPIC;
 use crate::sys::receipt::Durability;
 use crate::{Error, ErrorKind, Result};
 use openraft::alias::InstantOf;

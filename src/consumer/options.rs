@@ -9,6 +9,7 @@ use crate::broker::{Aborts, Broker};
 use crate::coordinator;
 use crate::error::unless;
 use crate::record::{Isolation, Timestamp, TopicPartition};
+use crate::storage::topic_kind::TopicKind;
 use crate::sys::receipt::Durability;
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
@@ -817,7 +818,7 @@ impl Subscription {
                 let names = broker
                     .topics()?
                     .into_iter()
-                    .filter(|name| !crate::storage::log::is_internal_name(name) && rule(name));
+                    .filter(|name| TopicKind::of(name) == TopicKind::User && rule(name));
                 // A permanent error must not stop all other topics.
                 // The group reports it when it looks at the topic.
                 names

@@ -3,8 +3,9 @@
 use super::handler::{Parameters, Reply, to_json};
 use super::scan::{Cursor, Direction, Filter, READ_BYTES_MAX, RESPONSE_BYTES_MAX, Scan, Start};
 use crate::broker::Broker;
-use crate::broker::topic::{Topic, USERS_TOPIC};
+use crate::broker::topic::Topic;
 use crate::record::{RecordRef, Records, Timestamp};
+use crate::storage::topic_kind::USERS_TOPIC;
 use crate::sys::receipt::Durability;
 use crate::{ErrorKind, Result};
 use memchr::memmem::Finder;

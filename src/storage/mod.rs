@@ -10,3 +10,4 @@ pub(crate) mod log;
 pub(crate) mod segment;
 pub(crate) mod settings;
 pub(crate) mod shard_map;
+pub(crate) mod topic_kind;

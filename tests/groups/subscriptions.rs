@@ -30,6 +30,15 @@ fn new_topics_and_partitions_are_read_from_their_beginning() {
 }
 
 #[test]
+fn a_rule_leaves_out_the_tables_of_the_server() {
+    let world = World::new();
+    append(&world.topic("t", 1), 0, 1);
+    append(&world.topic("__kafka_users", 1), 0, 5);
+    let member = world.member("t").subscribe_matching(|_| true);
+    assert_eq!(member.build().unwrap().poll(NOW).unwrap().len(), 1);
+}
+
+#[test]
 fn a_rule_does_not_overlook_a_topic_that_cannot_be_read() {
     let world = World::new();
     append(&world.topic("t", 1), 0, 5);

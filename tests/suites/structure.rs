@@ -82,6 +82,7 @@ const MODULES: &[&str] = &[
     "storage::segment",
     "storage::settings",
     "storage::shard_map",
+    "storage::topic_kind",
     "record",
     "sys",
     "sys::receipt",

@@ -35,9 +35,9 @@ pub use description::{GroupDescription, GroupPartition, GroupState, MemberDescri
 pub(crate) use local::{Accepted, Group, PendingCommit};
 pub(crate) use member::{Assignment, Member, MemberOptions, lost_while_late};
 pub(crate) use sequencer::Submission;
+pub(crate) use store::LogRecords;
 #[cfg(feature = "cluster")]
 pub(crate) use store::replace_stored_offsets;
-pub(crate) use store::{LogRecords, OFFSETS_TOPIC};
 
 use crate::broker::partition::Partition;
 use crate::broker::replication::{self, Done, Waiting};

@@ -16,6 +16,7 @@ use crate::coordinator::{
 };
 use crate::error::unless;
 use crate::record::{Revision, Timestamp, TopicPartition};
+use crate::storage::topic_kind::OFFSETS_TOPIC;
 use crate::sys::health::Activity;
 use crate::sys::receipt::{Appended, Durability, Pending, Receipt};
 use crate::sys::schedule::{Alarm, Schedule, Work};
@@ -26,9 +27,6 @@ use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 use std::time::Duration;
 
-/// The topic with the committed offsets of all groups. It has one partition, and is created with
-/// the first commit. Users cannot open it.
-pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// After this time, a commit that nobody waits for makes its records durable.
 const STORE_DELAY: Duration = Duration::from_secs(1);
 

@@ -30,11 +30,11 @@ use crate::record::{
 };
 use crate::storage::log::{
     FetchLimits, Fetched, LiveSettings, Log, OffsetQuery, Offsets, ProducerDescription,
-    RecoveryReport, Shared, UnreportedErrors, belongs_to_annals, follow, is_internal_name, lookup,
-    repair,
+    RecoveryReport, Shared, UnreportedErrors, belongs_to_annals, follow, lookup, repair,
 };
 use crate::storage::segment::Damage;
 use crate::storage::settings::TopicOptions;
+use crate::storage::topic_kind::TopicKind;
 use crate::sys::clock::Clock;
 use crate::sys::disk::{Directory, RealDirectory};
 use crate::sys::health::{Activity, Health, Monitor};
@@ -1319,7 +1319,7 @@ impl Partition {
 
     /// Fails if annals keeps its own data in this partition.
     pub(crate) fn ensure_not_internal(&self) -> Result<()> {
-        if is_internal_name(&self.id().topic) {
+        if TopicKind::of(&self.id().topic) == TopicKind::Internal {
             return Err(belongs_to_annals(&self.id().topic));
         }
         Ok(())

@@ -20,21 +20,18 @@ pub(crate) use renewal::Replacement;
 
 #[cfg(feature = "streams")]
 pub(crate) use dead_letter::dead_letter;
-#[cfg(any(feature = "http", feature = "kafka"))]
-pub(crate) use name::USERS_TOPIC;
 pub(crate) use name::check_name;
 #[cfg(any(feature = "cluster", feature = "kafka"))]
-pub(crate) use name::{ACLS_TOPIC, LOST_ACLS_KEY, is_for_security};
+pub(crate) use name::{LOST_ACLS_KEY, is_for_security};
 
 use crate::broker::partition::Partition;
 use crate::error::{Reason, unless};
 use crate::record::TopicPartition;
 use crate::storage::log::journal::PartitionKey;
-use crate::storage::log::{
-    Cleanup, Log, Shared, belongs_to_annals, follow, is_internal_name, state,
-};
+use crate::storage::log::{Cleanup, Log, Shared, belongs_to_annals, follow, state};
 use crate::storage::settings::{TopicDefinition, TopicOptions};
 use crate::storage::shard_map::ShardMap;
+use crate::storage::topic_kind::TopicKind;
 use crate::sys::disk::Directory;
 use crate::sys::health::Activity;
 use crate::{Cause, Error, ErrorKind, Result};
@@ -339,7 +336,7 @@ impl Topic {
     ///
     /// Such a topic can be read, but not changed or deleted.
     pub fn is_internal(&self) -> bool {
-        is_internal_name(self.name())
+        TopicKind::of(self.name()) == TopicKind::Internal
     }
 
     pub(crate) fn ensure_not_internal(&self) -> Result<()> {

@@ -4,20 +4,13 @@
 //! them, also on Windows and macOS. A topic that exists is opened wherever that is possible.
 
 use crate::error::{Reason, unless};
+#[cfg(any(feature = "cluster", feature = "kafka"))]
+use crate::storage::topic_kind::{ACLS_TOPIC, USERS_TOPIC};
 use crate::sys::disk::Directory;
 use crate::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
-
-/// The topic in which the Kafka server keeps the keys of its users. No client and no console gets
-/// its records.
-#[cfg(any(feature = "cluster", feature = "http", feature = "kafka"))]
-pub(crate) const USERS_TOPIC: &str = "__kafka_users";
-
-/// The topic in which the Kafka server keeps its access control lists.
-#[cfg(any(feature = "cluster", feature = "kafka"))]
-pub(crate) const ACLS_TOPIC: &str = "__kafka_acls";
 
 /// A record with this key says that the topic has lost entries, which may have denied something.
 #[cfg(any(feature = "cluster", feature = "kafka"))]

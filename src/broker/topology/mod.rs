@@ -26,8 +26,8 @@ use crate::broker::partition::{Change, Form, Partition, StateLog, with_repair_ad
 use crate::broker::topic::Topic;
 use crate::error::unless;
 use crate::record::TopicPartition;
-use crate::storage::log::INTERNAL_PREFIX;
 use crate::storage::settings::TopicOptions;
+use crate::storage::topic_kind::INTERNAL_PREFIX;
 use crate::sys::wait::Watermark;
 use crate::{Cause, ErrorKind, Result};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};

@@ -1,7 +1,7 @@
 //! Lists, describes and deletes the groups of a coordinator in another process.
 
 use crate::broker::group::{
-    Assignor, GroupDescription, GroupPartition, GroupState, MemberDescription, OFFSETS_TOPIC,
+    Assignor, GroupDescription, GroupPartition, GroupState, MemberDescription,
 };
 use crate::error::unless;
 use crate::kafka::client::connection::Api;
@@ -16,6 +16,7 @@ use crate::kafka::protocol::wire::{
     StrBytes, decode_embedded,
 };
 use crate::record::TopicPartition;
+use crate::storage::topic_kind::OFFSETS_TOPIC;
 use crate::{ErrorKind, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -4,7 +4,6 @@
 //! Topics are found only through a `Call`, which checks the client's permissions first.
 
 use crate::broker::Broker;
-use crate::broker::group::OFFSETS_TOPIC;
 use crate::broker::partition::Partition;
 use crate::broker::topic::Topic;
 use crate::coordinator::MemberId;
@@ -25,6 +24,7 @@ use crate::kafka::server::stats::Stats;
 use crate::kafka::server::users::Users;
 use crate::kafka::server::wire::{Endpoint, StrBytes, Uuid};
 use crate::record::RECORDS_LEN_MAX;
+use crate::storage::topic_kind::OFFSETS_TOPIC;
 use crate::sys::receipt::Receipt;
 use crate::{Error, Result};
 use parking_lot::Mutex;

@@ -6,11 +6,12 @@
 use crate::Result;
 use crate::broker::Broker;
 use crate::broker::partition::Change;
-use crate::broker::topic::{ACLS_TOPIC, LOST_ACLS_KEY};
+use crate::broker::topic::LOST_ACLS_KEY;
 use crate::consumer::table::Table;
 use crate::kafka::server::access::{Access, Operation, Resource};
 use crate::kafka::server::acl::{Entry, Lists, Verdict};
-use crate::kafka::server::stored::{StoredTable, is_server_topic};
+use crate::kafka::server::stored::StoredTable;
+use crate::storage::topic_kind::{ACLS_TOPIC, TopicKind};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -25,7 +26,8 @@ pub(crate) struct Rules {
 
 impl Rules {
     pub(crate) fn allow(&self, access: &Access<'_>) -> bool {
-        if matches!(access.resource, Resource::Topic(name) if is_server_topic(name)) {
+        if matches!(access.resource, Resource::Topic(name) if TopicKind::of(name) == TopicKind::Server)
+        {
             return false;
         }
         let administration = Access {

@@ -11,8 +11,9 @@ use crate::kafka::protocol::configs::{
     Change, DELETE, SET, SOURCE_DEFAULT, SOURCE_GROUP, Type, entry,
 };
 use crate::kafka::server::codes::Answer;
-use crate::kafka::server::stored::{GROUP_SETTINGS_TOPIC, StoredTable};
+use crate::kafka::server::stored::StoredTable;
 use crate::kafka::server::wire::describe_configs_response::DescribeConfigsResourceResult as Entry;
+use crate::storage::topic_kind::GROUP_SETTINGS_TOPIC;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

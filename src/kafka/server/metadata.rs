@@ -1,7 +1,6 @@
 //! The brokers, the topics, and the leaders of their partitions.
 
 use crate::Result;
-use crate::broker::group::OFFSETS_TOPIC;
 use crate::broker::topic::Topic;
 use crate::kafka::server::access::{Operation, Resource};
 use crate::kafka::server::call::Call;
@@ -22,6 +21,7 @@ use crate::kafka::server::wire::{
     MetadataRequest, MetadataResponse, StrBytes, Uuid, to_i32, to_uuid,
 };
 use crate::kafka::server::{acl, topics};
+use crate::storage::topic_kind::OFFSETS_TOPIC;
 use std::collections::{BTreeSet, HashSet};
 
 /// The most partitions in a response to DescribeTopicPartitions. It is Kafka's default.

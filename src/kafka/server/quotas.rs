@@ -9,7 +9,7 @@ use crate::kafka::server::codes::{self, Answer, Refusal};
 use crate::kafka::server::group_settings::GROUPS_MAX;
 use crate::kafka::server::ledger::{Claim, Demand, Limit, Meter};
 use crate::kafka::server::shares::Principal;
-use crate::kafka::server::stored::is_server_topic;
+use crate::storage::topic_kind::TopicKind;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -32,7 +32,8 @@ impl Meter for Service {
             Limit::Partitions => {
                 let measure = |name: String| {
                     let count = self.broker.topic(&name).ok()?.partition_count();
-                    (!is_server_topic(&name)).then(|| (name.into(), count as usize))
+                    (TopicKind::of(&name) != TopicKind::Server)
+                        .then(|| (name.into(), count as usize))
                 };
                 let names = self.broker.topics()?.into_iter();
                 names.filter_map(measure).collect()

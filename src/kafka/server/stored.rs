@@ -4,23 +4,13 @@
 
 use crate::broker::Broker;
 use crate::broker::partition::{Change, Form, StateLog};
-use crate::broker::topic::{ACLS_TOPIC, USERS_TOPIC, is_for_security};
+use crate::broker::topic::is_for_security;
 use crate::consumer::table::Table;
 use crate::error::unless;
 use crate::storage::settings::{Compaction, TopicOptions};
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
 use std::time::Duration;
-
-pub(crate) const GROUP_SETTINGS_TOPIC: &str = "__kafka_group_settings";
-pub(crate) const OWNERS_TOPIC: &str = "__kafka_owners";
-
-pub(crate) fn is_server_topic(name: &str) -> bool {
-    // Some file systems ignore the case of letters.
-    [ACLS_TOPIC, GROUP_SETTINGS_TOPIC, OWNERS_TOPIC, USERS_TOPIC]
-        .iter()
-        .any(|it| name.eq_ignore_ascii_case(it))
-}
 
 /// One such table. Its topic is created by the first write.
 pub(crate) struct StoredTable {

@@ -7,10 +7,10 @@
 use crate::Result;
 use crate::broker::Broker;
 use crate::broker::partition::Change;
-use crate::broker::topic::USERS_TOPIC;
 use crate::consumer::table::Table;
 use crate::kafka::server::scram::{Credential, Hash, secret_bytes};
 use crate::kafka::server::stored::StoredTable;
+use crate::storage::topic_kind::USERS_TOPIC;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 

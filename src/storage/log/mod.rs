@@ -78,7 +78,7 @@ pub(crate) use reader::LogReader;
 pub(crate) use recovery::Plan;
 pub use recovery::RecoveryReport;
 pub(crate) use segments::SegmentFacts;
-pub(crate) use settings::{INTERNAL_PREFIX, LiveSettings, belongs_to_annals, is_internal_name};
+pub(crate) use settings::{LiveSettings, belongs_to_annals};
 pub(crate) use shared::{Cleanup, Shared, SharedOptions};
 pub(crate) use unreported::{OpenBatches, UnreportedErrors};
 

@@ -6,17 +6,11 @@ use crate::record::{
     TopicPartition,
 };
 use crate::storage::settings::{Compaction, TopicOptions};
+use crate::storage::topic_kind::TopicKind;
 use crate::sys::receipt::Durability;
 use crate::{Cause, Error, Result};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
-
-/// The prefix of the names of internal topics.
-pub(crate) const INTERNAL_PREFIX: &str = "__annals.";
-
-pub(crate) fn is_internal_name(topic: &str) -> bool {
-    topic.starts_with(INTERNAL_PREFIX)
-}
 
 #[cold]
 pub(crate) fn belongs_to_annals(topic: &str) -> Error {
@@ -50,7 +44,7 @@ impl LiveSettings {
         let mut stored = self.options.lock();
         *stored = options;
         // No batch of a user fits into an internal topic. This way, appends need no further check.
-        let batch_bytes_max = if is_internal_name(topic) {
+        let batch_bytes_max = if TopicKind::of(topic) == TopicKind::Internal {
             0
         } else {
             options.batch_bytes_max
@@ -111,7 +105,7 @@ impl LiveSettings {
         bytes: &[u8],
         now: Timestamp,
     ) -> Result<SealedBatch> {
-        if is_internal_name(&id.topic) {
+        if TopicKind::of(&id.topic) == TopicKind::Internal {
             return Err(belongs_to_annals(&id.topic));
         }
         let rules = BatchRules {
@@ -151,7 +145,7 @@ impl LiveSettings {
         let len_max = self.batch_bytes_max();
         if batch.is_empty() {
             error!(InvalidInput, "a batch must have a record")
-        } else if is_internal_name(&id.topic) {
+        } else if TopicKind::of(&id.topic) == TopicKind::Internal {
             belongs_to_annals(&id.topic)
         } else if len > len_max {
             error!(
