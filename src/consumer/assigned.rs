@@ -1,5 +1,4 @@
-//! One partition that a consumer reads, and how the consumer sleeps until one of them has something
-//! new.
+//! One partition that a consumer reads, and how the consumer sleeps until there are new records.
 
 use super::options::{ConsumerOptions, Reset, StartAt};
 use super::read_ahead::fetch_bytes_max;
@@ -21,24 +20,24 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Wake, Waker};
 use std::time::Duration;
 
-/// A partition that changes while it is read is looked at so many times in one poll.
+/// The most attempts in one poll to read a partition that changes during each read.
 const TRIES_MAX: usize = 8;
 
 /// A partition that a consumer reads.
 #[derive(Default)]
 pub(super) struct Assigned {
     pub(super) partition: TopicPartition,
-    /// Proves to the group that the partition is still this member's. `None`: it was assigned by
-    /// hand.
+    /// Proves to the group that this member still owns the partition. `None`: the partition was
+    /// assigned by hand.
     pub(super) owner: Option<Ownership>,
     pub(super) topic_id: u128,
-    /// `None`: it could not be opened yet.
+    /// `None`: the partition could not be opened yet.
     pub(super) log: Option<Partition>,
-    /// The rebalance function has not heard of the partition, because its position is not known.
+    /// The rebalance function was not told of the partition yet, because its position is not known.
     pub(super) is_unannounced: bool,
-    /// It could not be opened, because a transaction has the offset of the group.
+    /// The partition is not open, because an unfinished transaction may change the group's offset.
     pub(super) awaits_transaction: bool,
-    /// Where to begin when it is opened, if the program has said so.
+    /// Where to begin once the partition is open, after a seek or a rewind.
     pub(super) start: Option<StartAt>,
     /// The offset of the next record.
     pub(super) position: u64,
@@ -46,9 +45,9 @@ pub(super) struct Assigned {
     end: Option<u64>,
     /// The records before `position` that a stream has not finished.
     pub(super) unfinished: Unfinished,
-    /// Where an aborted transaction takes the partition back to.
+    /// Where to rewind to after an aborted transaction.
     pub(super) progress: Progress,
-    /// The position that the group knows.
+    /// The offset that the group has committed, as far as this consumer knows.
     pub(super) committed: Option<u64>,
     /// `committed` may be old: the commit has expired, or the program has moved the position and
     /// may have committed by hand.
@@ -57,22 +56,22 @@ pub(super) struct Assigned {
     pub(super) truncated_at: Option<u64>,
     /// How often the log had been truncated at the last seek.
     pub(super) truncations: u64,
-    /// The query for where to begin, while only the leader can tell and has not responded.
+    /// A query for the start offset, while the leader has not responded to it.
     lookup: Option<(Partition, Receipt<Offsets>)>,
-    /// Reads `log`, and goes on behind `prefetched`.
+    /// Reads `log`, and continues after `prefetched`.
     pub(super) reader: Option<Reader>,
     /// What was read and did not fit into a poll.
     pub(super) prefetched: Records,
-    /// The memory of the last read, as long as `prefetched` or the reader keeps it.
+    /// The bytes of memory from the last read, as long as `prefetched` or the reader keeps them.
     pub(super) read_ahead_len: usize,
     /// The partition waits for memory to read into. The lowest ticket gets it first.
     pub(super) ticket: Option<u64>,
     pub(super) is_paused: bool,
-    /// That of the consumer, once the partition is opened.
+    /// The consumer's isolation level. It is set when the partition is opened.
     isolation: Isolation,
-    /// Set by the partition when it has something new. `is_idle`: it had nothing when it was last
-    /// asked.
+    /// Set by the partition when it has something new.
     pub(super) signal: Arc<Signal>,
+    /// The last read found nothing, so the partition is skipped until `signal` is set.
     pub(super) is_idle: bool,
 }
 
@@ -94,21 +93,20 @@ impl Assigned {
         first.map_or(self.position, |first| first.min(self.position))
     }
 
-    /// Whether the position may be another one than the group knows.
+    /// Whether the position may differ from the group's committed offset.
     pub(super) fn is_behind(&self) -> bool {
         self.log.is_some() && (self.must_commit || self.committed != Some(self.finished_end()))
     }
 
-    /// What the group has committed, unless it lies before the log or behind the position.
-    pub(super) fn good_commit(&self, group: &dyn GroupBackend) -> Option<u64> {
+    /// The group's committed offset, if it lies between the start of the log and the position.
+    pub(super) fn usable_commit(&self, group: &dyn GroupBackend) -> Option<u64> {
         let offset = group.committed(&self.partition, self.topic_id)?.offset;
         (self.log.as_ref()?.bounds().start..=self.position)
             .contains(&offset)
             .then_some(offset)
     }
 
-    /// The durable end of the log, if the start is not committed yet and follows records that are
-    /// not durable.
+    /// The durable end of the log, if the start position is beyond it and is not committed yet.
     pub(super) fn durable_start(&self) -> Option<(TopicPartition, u64)> {
         if self.committed.is_some() || !self.can_commit() {
             return None;
@@ -119,7 +117,7 @@ impl Assigned {
     }
 
     /// Whether the log was truncated before the position.
-    fn is_cut(&self) -> bool {
+    fn is_truncated(&self) -> bool {
         self.truncated_at.is_some()
             || self
                 .log
@@ -143,7 +141,7 @@ impl Assigned {
     }
 
     pub(super) fn can_commit(&self) -> bool {
-        self.log.is_some() && !self.is_cut() && !self.is_gone()
+        self.log.is_some() && !self.is_truncated() && !self.is_gone()
     }
 
     /// Whether the group knows that the topic was deleted. The member loses the partition with its
@@ -154,7 +152,7 @@ impl Assigned {
         owned.is_some_and(|(member, ownership)| member.is_deleted(&self.partition, ownership))
     }
 
-    /// Whether it is worth reading. Partitions with nothing new cost next to nothing.
+    /// Whether a poll should read the partition. This is cheap for a partition with nothing new.
     pub(super) fn may_have_records(&mut self) -> bool {
         self.is_idle &= !self.signal.take();
         !self.is_idle && !self.is_paused && !self.progress.is_waiting()
@@ -175,7 +173,7 @@ impl Assigned {
         let topic = options.broker.find_topic(&self.partition.topic)?;
         self.awaits_transaction = false;
         if let (None, Some(group)) = (self.start, group) {
-            // If the last owner's transaction is committed, this consumer has to begin behind it.
+            // If the last owner's transaction commits, this consumer has to begin at its offset.
             if !group.poll_stable_offset(&self.partition, &self.signal.clone().into())? {
                 self.awaits_transaction = true;
                 self.is_idle = true;
@@ -203,7 +201,7 @@ impl Assigned {
             .or(committed.map(StartAt::Offset))
             .unwrap_or(options.start_at);
         let Some(start) = self.look_up(&log, start)? else {
-            // A poll does not wait for one of its partitions.
+            // Do not block the poll for one partition. The leader's response sets the signal.
             self.is_idle = true;
             return Ok(());
         };
@@ -241,7 +239,7 @@ impl Assigned {
                 self.lookup = Some(lookup);
                 return Ok(None);
             }
-            // A consumer waits through an outage.
+            // Ask again, because a consumer waits until an outage is over.
             None => return self.look_up(log, start),
         };
         Ok(Some(StartAt::Offset(match (start, offsets.found) {
@@ -294,7 +292,7 @@ impl Assigned {
         Ok(())
     }
 
-    /// Frees what was read ahead. A later poll reads it again.
+    /// Frees the records that were read ahead. A later poll reads them again.
     pub(super) fn release(&mut self) {
         if let Some(reader) = &mut self.reader {
             reader.release(self.position);
@@ -312,8 +310,8 @@ impl Assigned {
         self.release();
     }
 
-    /// The bytes of the next record. `None`: there is none now, and the signal is set when that
-    /// changes.
+    /// The size of the next record in bytes. `None`: there is no record now, and the signal is set
+    /// when that changes.
     pub(super) fn next_len(&mut self, options: &ConsumerOptions) -> Result<Option<usize>> {
         if let Some(end) = self.end {
             return self.next_len_before(end, options);
@@ -338,7 +336,7 @@ impl Assigned {
         Ok(None)
     }
 
-    /// Returns that record, and others up to these limits.
+    /// Returns the record that `next_len` has found, and further records up to these limits.
     pub(super) fn take(&mut self, mut count_max: usize, bytes_max: usize) -> Records {
         if let Some(end) = self.end {
             let wanted = self.prefetched.iter().take(count_max);
@@ -350,7 +348,7 @@ impl Assigned {
         records
     }
 
-    /// No poll takes the records behind the end, and other partitions may wait for their memory.
+    /// Frees the records after the end: no poll takes them, and other partitions may need memory.
     #[inline]
     fn release_if_at_end(&mut self) {
         if self.end.is_some() && self.is_at_end() {
@@ -358,8 +356,8 @@ impl Assigned {
         }
     }
 
-    /// Reads until there are records in `prefetched`. Returns `false` at the end of what the consumer may
-    /// see.
+    /// Reads until there are records in `prefetched`. Returns `false` if the consumer can get none
+    /// now.
     fn fetch(&mut self, options: &ConsumerOptions) -> Result<bool> {
         self.read_ahead_len = 0;
         for _ in 0..TRIES_MAX {
@@ -372,8 +370,8 @@ impl Assigned {
             };
             match found {
                 Ok(Some(records)) => {
-                    // From now on, the position says what polls have returned. It is no start that
-                    // could be committed.
+                    // The position moves with the polls from now on. So it must not be committed as
+                    // the start of the group any more.
                     self.committed.get_or_insert(self.position);
                     self.read_ahead_len = records.memory_len();
                     self.prefetched = records;
@@ -382,8 +380,8 @@ impl Assigned {
                 Ok(None) => {
                     self.position = reader.next_offset();
                     let is_readable = reader.poll_readable(&self.signal.clone().into())?;
-                    // A truncation that came before has called nobody.
-                    self.is_idle = !is_readable && !self.is_cut();
+                    // A truncation before `poll_readable` does not set the signal, so check for it.
+                    self.is_idle = !is_readable && !self.is_truncated();
                     if self.is_idle {
                         return Ok(false);
                     }
@@ -414,8 +412,8 @@ impl Assigned {
                     }
                     self.announce_reset(options, from_offset, &error);
                     if reset == Reset::Latest && options.commits_start() {
-                        // A later member must not begin at a later end. The consumer commits this
-                        // place before it reads on.
+                        // A later member must not begin at a later end. So the consumer commits
+                        // this position before it reads on.
                         self.committed = None;
                         self.signal.clone().wake();
                         return Ok(false);
@@ -424,8 +422,8 @@ impl Assigned {
                 Err(error) => return Err(error),
             }
         }
-        // It changes all the time. The consumer is woken to try again, because the partition may
-        // not do that.
+        // The partition has changed during each attempt, and may not set the signal again. So
+        // schedule a wake-up for a retry.
         options
             .broker
             .upkeep()
@@ -433,8 +431,8 @@ impl Assigned {
         Ok(false)
     }
 
-    /// After a missed tombstone or a truncation, the start of the log lies before records that have
-    /// results already.
+    /// Fails if a reset to the start of the log would repeat records whose results a transaction
+    /// has committed. That can happen after a missed tombstone or a truncation.
     #[cold]
     fn ensure_start_is_ahead(&self, cause: &Error) -> Result<()> {
         let (partition, position) = (&self.partition, self.position);
@@ -485,7 +483,7 @@ impl Drop for Assigned {
 pub(super) struct Sleeper {
     /// The thread or the task that waits. `None`: nobody waits.
     pub(super) waker: Mutex<Option<Waker>>,
-    /// Set by each wake-up, also if nobody waits. A stream looks at it before each record.
+    /// Set by each wake-up, even if nobody waits. A stream checks it before each record.
     pub(super) was_woken: AtomicBool,
     /// Set if the consumer is a member of a group.
     pub(super) member: OnceLock<Weak<dyn Membership>>,
@@ -501,7 +499,7 @@ impl Sleeper {
         self.was_woken.swap(false, Ordering::AcqRel);
     }
 
-    /// From now on the member has to poll in time. Returns whom to wake.
+    /// Ends the wait, starts the member's poll timer, and returns the waker of the waiting task.
     pub(super) fn stop_waiting(&self) -> Option<Waker> {
         self.waker.lock().as_ref()?;
         let take = || self.waker.lock().take();
@@ -515,7 +513,8 @@ impl Sleeper {
 impl Wake for Sleeper {
     fn wake(self: Arc<Self>) {
         self.was_woken.store(true, Ordering::Release);
-        // A task that was woken and does not poll is late some time later.
+        // Start the poll timer now. If the woken task does not poll within `poll_interval_max`, the
+        // member can lose its partitions.
         self.stop_waiting().into_iter().for_each(wait::call);
     }
 }
@@ -526,7 +525,7 @@ impl Work for Sleeper {
     }
 }
 
-/// One of the things that a consumer waits for. It remembers that it has something new.
+/// A source of wake-ups for a consumer. It stays set until the consumer takes it.
 #[derive(Default)]
 pub(super) struct Signal {
     is_set: AtomicBool,

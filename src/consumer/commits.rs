@@ -1,9 +1,9 @@
-//! The commits of a consumer: those that the program asks for, automatic ones, and those that say
-//! where the group begins.
+//! The commits of a consumer: explicit ones, automatic ones, and those of the *start*, which is the
+//! position where the group begins to read.
 //!
 //! All of them go through [`Consumer::begin_commit`]. A broker that works alone applies a commit at
-//! once. In a cluster the commit is in flight first, and [`Commits`] keeps it until its outcome has
-//! been acted on.
+//! once. In a cluster the commit is in flight first, and [`Commits`] keeps it until the consumer
+//! has handled its outcome.
 
 use super::Consumer;
 use super::assigned::{Assigned, truncated_since_commit};
@@ -22,10 +22,10 @@ use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::time::Duration;
 
-/// The commits of a consumer that need more attention.
+/// What a consumer has to remember of its commits.
 #[derive(Default)]
 pub(super) struct Commits {
-    /// The commits in flight that the consumer has made by itself, oldest first.
+    /// The automatic commits and commits of the start that are in flight, oldest first.
     own: VecDeque<Arc<PendingCommit>>,
     /// The last commit that was sent to the cluster for each partition. If it fails, `close`
     /// returns its error.
@@ -36,9 +36,9 @@ pub(super) struct Commits {
     partial: Mutex<Option<PartialCommit>>,
     /// The error of an automatic commit. The next automatic commit returns it.
     failure: Option<Error>,
-    /// The cluster has not taken the start of the group, so it has to be committed again.
+    /// The commit of the start has failed in the cluster, and has to be repeated.
     is_start_lost: bool,
-    /// The start of the group counts, but is not stored. Each poll tries to store it.
+    /// The commit of the start is applied, but is not on the disk. Each poll tries to store it.
     is_start_unstored: bool,
 }
 
@@ -62,8 +62,8 @@ impl Commits {
         }
     }
 
-    /// The offset that an automatic commit stores. `None`: the group has that offset, or one that
-    /// the program has chosen.
+    /// The offset for an automatic commit. `None`: the group has that offset already, or the
+    /// program has committed an offset of its own choice.
     pub(super) fn automatic_offset(&self, assigned: &Assigned) -> Option<u64> {
         let offset = match (&*self.partial.lock(), &assigned.progress.last_poll) {
             (Some(partial), _) if partial.partitions.contains(&assigned.partition) => None,
@@ -84,8 +84,8 @@ struct SentCommit {
 }
 
 impl SentCommit {
-    /// The outcome of this commit, if it can stand for that of `commit`.
-    fn stand_in(
+    /// This commit's outcome, if `commit` is the same and need not be sent again.
+    fn reusable_for(
         &self,
         commit: &Commit,
         group: &dyn GroupBackend,
@@ -104,10 +104,10 @@ impl SentCommit {
 impl Consumer {
     /// Commits the positions of all partitions: everything that polls have returned.
     ///
-    /// The commit counts at once, and in a cluster when its receipt is done. The receipt is done
-    /// when the commit is durable, and so are the records before it. Many commits share a sync.
-    /// A commit that is refused for one partition changes no other partition. A broker of a cluster
-    /// answers by itself if the same commit has succeeded in the last five seconds.
+    /// The commit takes effect at once, or in a cluster when its receipt is done. The receipt is
+    /// done when the commit and the records before it are durable. Many commits share a sync. A
+    /// commit that is refused for one partition changes no other partition. A broker of a cluster
+    /// does not send a commit again that has succeeded in the last five seconds.
     ///
     /// To stop in the middle of a poll, use [`commit_through`](Self::commit_through), or read with
     /// a [`RecordStream`](crate::RecordStream), which commits only what was acknowledged.
@@ -126,10 +126,10 @@ impl Consumer {
     ///   has members.
     /// - `NotFound`: a topic was deleted, or a partition does not belong to this consumer.
     /// - `OutOfRange`: the position is beyond the end of the partition.
-    /// - `Unavailable`: a partition is not open yet, a transaction has its offset,
-    ///   or a cluster has no majority.
+    /// - `Unavailable`: a partition is not open yet, an unfinished transaction has its offset, or a
+    ///   cluster has no majority.
     /// - `Conflict` also if [transactions](crate::Transaction::send_positions) commit the positions
-    ///   of the consumer, and this commit would pass records that none of them has.
+    ///   of the consumer, and this commit would pass records that no transaction has committed.
     /// - `OutcomeUnknown`: a cluster has not responded in time, and may still take the commit.
     /// - `NoSpace`, `Poisoned`, `Io`: the commit cannot be stored.
     #[doc(alias = "commitSync")]
@@ -139,7 +139,7 @@ impl Consumer {
         if let Err(error) = self.options.broker.check_process() {
             return Receipt::done(Err(error));
         }
-        // Before the positions are read, because a failure of the transaction would move them.
+        // Check this before reading the positions, because a failed transaction would move them.
         if let Err(error) = self.link.ensure_no_transaction() {
             return RefusedCommit::receipt(error, self.options.broker.monitor());
         }
@@ -183,8 +183,8 @@ impl Consumer {
 
     /// Commits these offsets.
     ///
-    /// Each is the offset of the next record to read, and can have a text beside it. Automatic
-    /// commits hold back as after [`commit_through`](Self::commit_through).
+    /// Each is the offset of the next record to read, and can have a metadata text. Automatic
+    /// commits skip the rest of the last poll, as after [`commit_through`](Self::commit_through).
     ///
     /// ```
     /// # use annals::{Broker, CommittedOffset, Record, TopicOptions};
@@ -259,13 +259,14 @@ impl Consumer {
             return Ok(Accepted::Applied(Ok(Receipt::done(Ok(())))));
         }
         let group = self.group()?;
-        // Threads may share the consumer. The locks keep these in the order of the commits.
+        // Threads may share the consumer. Holding both locks keeps `last` and `sent` in the order
+        // of the commits.
         let mut last = self.commits.last.lock();
         let mut sent = self.commits.sent.lock();
         let now = self.options.broker.clock().now();
         if let Some(pending) = sent
             .as_ref()
-            .and_then(|it| it.stand_in(&commit, &**group, now))
+            .and_then(|it| it.reusable_for(&commit, &**group, now))
         {
             return Ok(Accepted::InFlight(pending));
         }
@@ -306,7 +307,7 @@ impl Consumer {
             });
         }
         if !entries.is_empty() {
-            // Otherwise the offsets would count in this process, and could never be stored.
+            // Otherwise the offsets would take effect in this process, and could never be stored.
             self.options.broker.check_writable()?;
         }
         let commit = Commit {
@@ -378,7 +379,7 @@ impl Consumer {
         kind: CommitKind,
         is_wanted: impl Fn(&Assigned) -> bool,
     ) -> Result<Accepted> {
-        // If a log was truncated or deleted, the next poll says so. The others are still committed.
+        // Skip logs that were truncated or deleted. The next poll reports them.
         let is_wanted = |assigned: &Assigned| is_wanted(assigned) && assigned.can_commit();
         let offset_of = |assigned: &Assigned| match kind {
             CommitKind::Automatic => self.commits.automatic_offset(assigned),
@@ -397,7 +398,7 @@ impl Consumer {
             .iter()
             .map(|&(index, offset)| (self.partitions[index].partition.clone(), offset.into()));
         let accepted = self.begin_commit(kind, offsets.collect())?;
-        // If the commit cannot be stored now, it still counts, and the next commit stores it.
+        // A commit that cannot be stored now is still applied, and the next commit stores it.
         for (index, offset) in wanted {
             let assigned = &mut self.partitions[index];
             assigned.committed = Some(offset);
@@ -406,8 +407,8 @@ impl Consumer {
         Ok(accepted)
     }
 
-    /// Commits what polls have returned, if the program has asked for that. Also returns the error
-    /// of an earlier automatic commit.
+    /// Commits what polls have returned, if automatic commits are on. Also returns the error of an
+    /// earlier automatic commit.
     pub(super) fn commit_automatically(&mut self) -> Result<()> {
         let Some(interval) = self.options.auto_commit_every else {
             return Ok(());
@@ -420,8 +421,8 @@ impl Consumer {
             self.commit_start();
         }
         if self.member.is_none() {
-            // Without members, the offsets can expire or be deleted while the consumer waits. But
-            // while a commit is in flight, they may just not be there yet.
+            // The offsets of a group without members can expire or be deleted, so commit missing
+            // offsets again. While a commit is in flight, they may just not have arrived yet.
             let is_settled = self.commits.own.is_empty();
             for assigned in self.partitions.iter_mut().filter(|it| it.log.is_some()) {
                 assigned.must_commit |= is_settled
@@ -451,7 +452,9 @@ impl Consumer {
         };
         for assigned in &mut self.partitions {
             // After a reset, the offset that the group has committed may still be good.
-            assigned.committed = assigned.committed.or_else(|| assigned.good_commit(&*group));
+            assigned.committed = assigned
+                .committed
+                .or_else(|| assigned.usable_commit(&*group));
         }
         // Commit the durable end first. If a failed sync loses the records before the start, the
         // commit of the start is lost with them, and the group resumes from the durable end.
@@ -460,9 +463,9 @@ impl Consumer {
             Some((partition, offset.into()))
         });
         let durable = self.begin_commit(CommitKind::Start, durable_starts.collect());
-        let _ = self.secure_start(durable);
+        let _ = self.await_start(durable);
         let start = self.commit_where(CommitKind::Start, |it| it.committed.is_none());
-        let stored = self.secure_start(start);
+        let stored = self.await_start(start);
         if self.options.broker.is_read_only() {
             return;
         }
@@ -474,8 +477,9 @@ impl Consumer {
         self.commits.is_start_unstored |= stored.is_err() || group.has_unstored_commit();
     }
 
-    /// Waits until the commit of a start is durable, or lets its outcome wake the consumer.
-    fn secure_start(&mut self, commit: Result<Accepted>) -> Result<()> {
+    /// Waits until a commit of the start is durable. If the commit is in flight, this does not
+    /// wait, and the outcome wakes the consumer.
+    fn await_start(&mut self, commit: Result<Accepted>) -> Result<()> {
         match commit? {
             Accepted::Applied(stored) => stored?.wait(),
             Accepted::InFlight(pending) => {
@@ -514,7 +518,7 @@ impl Consumer {
         self.commit_start_again(&*group);
     }
 
-    /// Removes the consumer's own commits that are done, and notes what their failures call for.
+    /// Removes the finished commits from `own`, and notes which errors to report or to retry.
     fn collect_outcomes(&mut self) {
         let commits = &mut self.commits;
         while let Some(oldest) = commits.own.front()
@@ -531,7 +535,7 @@ impl Consumer {
                         result => commits.failure = result.err(),
                     }
                 }
-                // A start that was refused would be refused again. Then the next automatic commit
+                // Do not retry a start that was refused with `Conflict`. The next automatic commit
                 // gets the same error, and reports it.
                 if oldest.is_start && error.kind() != ErrorKind::Conflict {
                     commits.is_start_lost = true;
@@ -545,7 +549,7 @@ impl Consumer {
         }
     }
 
-    /// Commits the start of the group again, if the cluster has not taken it.
+    /// Commits the start of the group again, if that has failed in the cluster.
     fn commit_start_again(&mut self, group: &dyn GroupBackend) {
         if !self.commits.is_start_lost {
             return;
@@ -557,13 +561,13 @@ impl Consumer {
             return;
         }
         self.commits.is_start_lost = false;
-        // This commit must not hide from `close` that a later one has failed.
+        // Keep the entries of `last`, so that `close` still reports a failed commit of a position.
         let mut earlier = std::mem::take(self.commits.last.get_mut());
         let starts = self.partitions.iter();
-        let starts = starts.filter_map(|assigned| assigned.lacking_start(group));
+        let starts = starts.filter_map(|assigned| assigned.missing_start(group));
         let commit = self.begin_commit(CommitKind::Start, starts.collect());
         self.commits.last.get_mut().append(&mut earlier);
-        self.commits.is_start_lost = self.secure_start(commit).is_err();
+        self.commits.is_start_lost = self.await_start(commit).is_err();
     }
 
     /// Forgets the commits for lost partitions, unless they are in flight. If such a commit has
@@ -582,12 +586,12 @@ impl Consumer {
         });
     }
 
-    /// Blocks until all commits are done and durable. Fails if the last one of a partition is not.
+    /// Blocks until all commits are durable. Fails if the last commit of a partition has failed.
     pub(super) fn wait_for_commits(&mut self) -> Result<()> {
         let Some(group) = &self.group else {
             return Ok(());
         };
-        // If one of these fails and matters, it is also in `last`.
+        // Ignore errors here. A failed commit that `close` has to report is also in `last`.
         for pending in self.commits.own.drain(..) {
             let _ = pending.wait();
         }
@@ -606,17 +610,17 @@ impl Consumer {
     }
 }
 
-/// Whether a commit has failed because the coordinator was away, or has forgotten the member. The
-/// consumer recovers from both by itself, so its polls go on.
+/// Whether a commit has failed because the coordinator was unreachable, or has forgotten the
+/// member. The consumer recovers from both by itself, so its polls go on.
 fn is_outage(error: &Error) -> bool {
     [ErrorKind::Unavailable, ErrorKind::OutcomeUnknown].contains(&error.kind())
         || error.kind() == ErrorKind::Fenced && error.reason() == Some(Reason::UnknownMember)
 }
 
 impl Assigned {
-    /// Where this consumer has begun, if the group has no offset in the log. Any other offset is
-    /// from the program, and has to stay.
-    fn lacking_start(&self, group: &dyn GroupBackend) -> Option<(TopicPartition, CommittedOffset)> {
+    /// The start to commit again, if the group has no offset or one before the start of the log.
+    /// Any other offset was committed by the program, and must not be overwritten.
+    fn missing_start(&self, group: &dyn GroupBackend) -> Option<(TopicPartition, CommittedOffset)> {
         let (log_start, start) = (self.log.as_ref()?.bounds().start, self.committed?);
         group
             .committed(&self.partition, self.topic_id)

@@ -142,19 +142,19 @@ impl Failure {
     }
 }
 
-// The state of one record is two bits, and above them the count of its claims minus one.
+// The state of a record has two flags. The higher bits hold the count of its claims minus one.
 /// The program has given an outcome. Later ones are ignored.
-const SETTLED: u32 = 1;
+const HAS_OUTCOME: u32 = 1;
 /// These `Outcomes` no longer hold back the commit for the record.
 const FINISHED: u32 = 2;
 const ONE_CLONE: u32 = 4;
 
-/// What has become of some records of one partition. The stream and the deliveries share this.
+/// The outcomes of the records of one read. The stream and the deliveries share this.
 pub(super) struct Outcomes {
     pub(super) records: Chunk,
     pub(super) attempt: u32,
     states: Box<[AtomicU32]>,
-    /// By index. Such a record stays unfinished here until the stream has taken it over.
+    /// The failed records, by index. Each stays unfinished here until the stream has taken it over.
     failures: Mutex<Vec<(usize, Failure)>>,
     /// The stream waits for one of these records to finish.
     is_watched: AtomicBool,
@@ -187,7 +187,7 @@ impl Outcomes {
     }
 
     pub(super) fn finish(&self, index: usize) {
-        self.states[index].fetch_or(SETTLED | FINISHED, Release);
+        self.states[index].fetch_or(HAS_OUTCOME | FINISHED, Release);
     }
 
     /// The offsets of the records that the program has retried or rejected, until the stream takes
@@ -206,10 +206,10 @@ impl Outcomes {
         std::mem::take(&mut self.failures.lock())
     }
 
-    /// Asks for a wake-up when a record finishes. The caller then looks at the records again.
+    /// Asks for a wake-up when a record finishes. The caller then has to check the records again.
     ///
     /// An acknowledgement has no fence, so one that happens at this very moment can be missed. The
-    /// end of the [`Lease`] is never missed, and the stream's timer covers the time until then.
+    /// drop of the [`Lease`] is never missed, and the stream's timer covers the time until then.
     pub(super) fn watch(&self) {
         self.is_watched.store(true, Relaxed);
         fence(SeqCst);
@@ -223,7 +223,7 @@ impl Outcomes {
     }
 }
 
-/// What the claims of some records share. It ends with the last of them.
+/// Shared by the claims of one read. Dropping the last claim wakes the stream if it waits.
 pub(super) struct Lease(pub(super) Arc<Outcomes>);
 
 impl Drop for Lease {
@@ -261,8 +261,8 @@ impl Claim {
         let state = self.state();
         if state.load(Acquire) == 0 {
             // There is no clone that could give an outcome at the same time.
-            state.store(SETTLED | FINISHED, Release);
-        } else if self.settle() {
+            state.store(HAS_OUTCOME | FINISHED, Release);
+        } else if self.note_outcome() {
             self.lease.0.finish(self.index);
         }
         self.lease.0.wake_watcher();
@@ -270,16 +270,16 @@ impl Claim {
 
     #[cold]
     pub(super) fn fail(&self, failure: Failure) {
-        if self.settle() {
+        if self.note_outcome() {
             let outcomes = &self.lease.0;
             outcomes.failures.lock().push((self.index, failure));
             outcomes.sleeper.wake_by_ref();
         }
     }
 
-    /// Returns whether this is the first outcome of the record.
-    fn settle(&self) -> bool {
-        self.state().fetch_or(SETTLED, AcqRel) & SETTLED == 0
+    /// Notes that the record has an outcome. Returns `false` if it had one already.
+    fn note_outcome(&self) -> bool {
+        self.state().fetch_or(HAS_OUTCOME, AcqRel) & HAS_OUTCOME == 0
     }
 }
 
@@ -294,7 +294,8 @@ impl Drop for Claim {
     #[inline]
     fn drop(&mut self) {
         let state = self.state();
-        if state.load(Relaxed) & SETTLED == 0 && state.fetch_sub(ONE_CLONE, AcqRel) < ONE_CLONE {
+        if state.load(Relaxed) & HAS_OUTCOME == 0 && state.fetch_sub(ONE_CLONE, AcqRel) < ONE_CLONE
+        {
             self.fail(Failure::Dropped);
         }
     }

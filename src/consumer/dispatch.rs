@@ -1,9 +1,9 @@
 //! The part of a stream that does not depend on the type of its events.
 //!
 //! The dispatcher hands out the records of its last read one by one. When it has none left, or when
-//! anything has woken the consumer, it does a round of all other work: it follows the group,
-//! commits, takes over failed records, and reads. A timer causes such rounds while records are
-//! unfinished, so a member that works through a read slowly still commits and is not late.
+//! anything has woken the consumer, it does a *round* of all other work: it takes part in
+//! rebalances, commits, handles failed records, and reads. A timer causes such rounds while records
+//! are unfinished, so a member that works through a read slowly still commits and is not late.
 
 use super::Consumer;
 use super::assigned::{Assigned, Sleeper};
@@ -39,7 +39,8 @@ pub(super) struct Policy {
 impl Policy {
     /// The topic for the dead letter of this record.
     ///
-    /// A record of that very topic has none. The stream would read it, fail and send it without end.
+    /// `None` for a record of that same topic: the stream would read the dead letter, fail, and
+    /// send it again without end.
     pub(super) fn dead_letters_for(&self, record: &RecordRef<'_>) -> Option<&Topic> {
         let topic = self.dead_letters.as_ref();
         topic.filter(|topic| topic.name() != record.topic())
@@ -58,14 +59,14 @@ pub(super) struct Dispatcher {
     pub(super) queue: Queue,
 }
 
-/// What a dispatcher has beside its consumer.
+/// The state of a dispatcher, apart from its consumer.
 pub(super) struct Queue {
     pub(super) policy: Policy,
     /// The stream stops when this is ready. The lock only makes the stream `Sync`.
     pub(super) stop_signal: Mutex<Option<Pin<Box<dyn Future<Output = ()> + Send>>>>,
     /// Records to hand out, by their indexes. No range is empty.
     ready: VecDeque<(Arc<Lease>, Range<usize>)>,
-    /// Errors to return. No round runs before all are returned, which bounds them.
+    /// Errors to return. No round runs before all are returned, so the queue cannot grow for ever.
     errors: VecDeque<Error>,
     /// Sends the dead letters.
     producer: Producer,
@@ -79,7 +80,7 @@ pub(super) struct Queue {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Running,
-    /// No new records are handed out. Those that have begun are brought to their end.
+    /// No new records are handed out. The stream waits for those that it has delivered.
     Stopping {
         deadline: Duration,
     },
@@ -137,8 +138,8 @@ impl Dispatcher {
     }
 
     pub(super) fn pause(&mut self, partition: TopicPartition) -> Result<()> {
-        let place = self.consumer.find(&partition)?;
-        let assigned = &mut self.consumer.partitions[place];
+        let index = self.consumer.find(&partition)?;
+        let assigned = &mut self.consumer.partitions[index];
         assigned.is_paused = true;
         self.queue.put_back_unseen(assigned);
         Ok(())
@@ -153,8 +154,8 @@ impl Dispatcher {
         let Some(found) = consumer.poll_with(waker, |consumer| queue.round(consumer)) else {
             return Poll::Pending;
         };
-        // A failed round may not have done what was due. A transactional stream has to look for
-        // an abort before each record.
+        // Force another round: a failed round may have left work undone, and a transactional stream
+        // has to check for an abort before each record.
         if found.is_err() || consumer.options.is_transactional() {
             queue.request_round();
         }
@@ -188,7 +189,7 @@ impl Dispatcher {
         self.finish_failures()?;
         let Self { consumer, queue } = &mut self;
         if consumer.has_ended() {
-            // The program has taken the stream for finished, and has asked for a retry afterwards.
+            // The stream had reported its end, and the program has asked for a retry afterwards.
             let delayed = consumer
                 .partitions
                 .iter()
@@ -267,7 +268,7 @@ impl Queue {
             if consumer.options.is_transactional() && assigned.unfinished.next_due().is_some() {
                 self.put_back_unseen(assigned);
             }
-            self.end_delays(&mut assigned.unfinished, now);
+            self.run_due_steps(&mut assigned.unfinished, now);
             self.follow_dead_letters(&mut assigned.unfinished, now, Some(&waker));
         }
         self.errors.pop_front().map_or(Ok(()), Err)?;
@@ -296,8 +297,8 @@ impl Queue {
             && consumer.has_ended()
             && !consumer.partitions.iter().any(has_failed)
         {
-            // The stream must not wait for the deliveries that the program has. The program may
-            // collect a batch, and acknowledge nothing before it has heard of the end.
+            // Do not wait for the deliveries that the program holds. The program may be collecting
+            // a batch, and acknowledge nothing until the stream reports its end.
             return Ok(Some(None));
         }
         if load.count > 0 || !self.ready.is_empty() {
@@ -314,7 +315,8 @@ impl Queue {
             count: count.min(options.poll_records_max),
             len: options.poll_bytes_max.saturating_sub(load.len),
         };
-        // A position cannot cover a record behind one that awaits its retry.
+        // A transaction's position cannot cover a record after one that awaits its retry. So a
+        // transactional stream reads nothing meanwhile.
         let is_delayed = |assigned: &Assigned| assigned.unfinished.next_due().is_some();
         let is_held = options.is_transactional() && consumer.partitions.iter().any(is_delayed);
         let is_running = self.phase == Phase::Running && !is_held;
@@ -341,7 +343,7 @@ impl Queue {
         fired.is_some()
     }
 
-    /// Returns to their partition the records that were read and that the program has not seen.
+    /// Puts back the records that were read but not delivered, so that a later read returns them.
     fn put_back_unseen(&mut self, assigned: &mut Assigned) {
         self.ready.retain(|(lease, indexes)| {
             let outcomes = &lease.0;
@@ -373,7 +375,7 @@ impl Queue {
         true
     }
 
-    /// The records in `ready` stay unfinished, so no commit passes them.
+    /// Ends the stream. The records in `ready` stay unfinished, so no commit passes them.
     fn end(&mut self) {
         self.phase = Phase::Ended;
         self.ready.clear();
@@ -392,14 +394,16 @@ impl Queue {
                     unfinished.abandon(failed.record.offset());
                 }
                 Failure::Dropped if has_retries && has_topic => {
-                    let (partition, offset) = place(&failed);
+                    let (partition, offset) = partition_and_offset(&failed);
                     tracing::warn!(%partition, offset, "a delivery was dropped without `ack`");
                     unfinished.delay(failed, Step::Deliver, due);
                 }
                 Failure::Retry(_) if has_retries => unfinished.delay(failed, Step::Deliver, due),
                 _ if has_topic => self.send_dead_letter(unfinished, failed, now),
-                // The error could abort each transaction before the record comes again.
-                _ if failed.is_reported => self.try_again(unfinished, failed, Step::Deliver, due),
+                // Return no second error: it could abort each transaction before the retry happens.
+                _ if failed.is_reported => {
+                    self.retry_or_abandon(unfinished, failed, Step::Deliver, due)
+                }
                 _ => {
                     let problem = match failed.failure {
                         Failure::Dropped => "is not finished, and will be delivered again",
@@ -408,14 +412,20 @@ impl Queue {
                     let (kind, reason) = (ErrorKind::Unacknowledged, failed.failure.reason());
                     let error = failed.record.to_ref().error(kind, problem, reason.into());
                     self.errors.push_back(error);
-                    self.try_again(unfinished, failed, Step::Deliver, due);
+                    self.retry_or_abandon(unfinished, failed, Step::Deliver, due);
                 }
             }
         }
     }
 
-    /// Repeats a step that may never succeed. So a stream that is stopping does not wait for it.
-    fn try_again(&self, unfinished: &mut Unfinished, failed: Failed, step: Step, due: Duration) {
+    /// Schedules a step that may never succeed. A stopping stream abandons the record instead.
+    fn retry_or_abandon(
+        &self,
+        unfinished: &mut Unfinished,
+        failed: Failed,
+        step: Step,
+        due: Duration,
+    ) {
         if self.phase == Phase::Running {
             unfinished.delay(failed, step, due);
         } else {
@@ -423,16 +433,17 @@ impl Queue {
         }
     }
 
-    /// Retries go before new records, because they hold back the commit.
-    fn end_delays(&mut self, unfinished: &mut Unfinished, now: Duration) {
-        let mut place = 0;
+    /// Takes the next step for each record whose delay is over. Retries go before new records,
+    /// because they hold back the commit.
+    fn run_due_steps(&mut self, unfinished: &mut Unfinished, now: Duration) {
+        let mut index = 0;
         while let Some((failed, step)) = unfinished.take_due(now) {
             match step {
                 Step::Deliver => {
                     let attempt = failed.attempt.saturating_add(1);
                     let ready = self.track(unfinished, failed.record.into_chunk(), attempt);
-                    self.ready.insert(place, ready);
-                    place += 1;
+                    self.ready.insert(index, ready);
+                    index += 1;
                 }
                 Step::SendDeadLetter => self.send_dead_letter(unfinished, failed, now),
             }
@@ -449,7 +460,7 @@ impl Queue {
         }
     }
 
-    /// Finishes the records whose dead letters are durable. Without a waker, this waits for all.
+    /// Finishes the records whose dead letters are durable. Without a waker, this blocks for all.
     fn follow_dead_letters(
         &mut self,
         unfinished: &mut Unfinished,
@@ -460,7 +471,8 @@ impl Queue {
             match receipt.finish(waker) {
                 Ok(None) => unfinished.dead_letters.push((failed, receipt)),
                 Ok(Some(_)) => {
-                    let ((partition, offset), reason) = (place(&failed), failed.failure.reason());
+                    let ((partition, offset), reason) =
+                        (partition_and_offset(&failed), failed.failure.reason());
                     tracing::warn!(%partition, offset, reason, "a record became a dead letter");
                     if self.is_transactional {
                         unfinished.set_aside(offset);
@@ -480,14 +492,14 @@ impl Queue {
     ) {
         // The producer refuses further records until a flush has reported its last error.
         let _ = self.producer.flush().finish(Some(Waker::noop()));
-        // A disk that is behind catches up by itself.
+        // `BufferFull` is not reported, because a slow disk catches up by itself.
         if error.kind() != ErrorKind::BufferFull {
             let (record, problem) = (failed.record.to_ref(), "cannot be stored as a dead letter");
             let error = record.error(error.kind(), problem, error.into());
             self.errors.push_back(error);
         }
         let due = now.saturating_add(DEAD_LETTER_DELAY);
-        self.try_again(unfinished, failed, Step::SendDeadLetter, due);
+        self.retry_or_abandon(unfinished, failed, Step::SendDeadLetter, due);
     }
 
     /// Lets the timer cause the next round.
@@ -529,6 +541,6 @@ fn measure(consumer: &mut Consumer) -> Load {
     load
 }
 
-fn place(failed: &Failed) -> (&TopicPartition, u64) {
+fn partition_and_offset(failed: &Failed) -> (&TopicPartition, u64) {
     (failed.record.topic_partition(), failed.record.offset())
 }

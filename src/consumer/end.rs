@@ -1,9 +1,9 @@
-//! Where a consumer ends that was built with [`ConsumerOptions::until_end`].
+//! The end offsets of a consumer that was built with [`ConsumerOptions::until_end`].
 //!
 //! An empty poll does not show that a partition was read to its end: a response may be on its way,
 //! or a transaction may be open. So the consumer asks each partition once where it ends, and
 //! compares its position with that offset. The position also passes markers, aborted records and
-//! the gaps of compaction, so it always gets there.
+//! the gaps of compaction, so it always reaches the end.
 
 use super::options::{ConsumerOptions, Subscription};
 use crate::broker::partition::Partition;
@@ -24,7 +24,8 @@ use std::task::Waker;
 pub(super) struct Ends(Mutex<BTreeMap<(u128, u32), Receipt<Offsets>>>);
 
 impl Ends {
-    /// Asks all partitions that a consumer with these options may get, and waits as a read would.
+    /// Queries the ends of all partitions that the consumer may get. Blocks as long as a read
+    /// would.
     ///
     /// # Errors
     /// `NotFound` if a topic does not exist. Otherwise a wrong name would look like an empty topic.
@@ -47,7 +48,7 @@ impl Ends {
         }
         let mut queries = Vec::new();
         for (topic, number) in partitions {
-            // If this fails, the poll that reads the partition tries again and has the error.
+            // If this fails, the poll that reads the partition tries again and returns the error.
             if let Ok(log) = topic.open_partition(number) {
                 queries.push(((topic.id(), number), ask(&topic, &log, options), log));
             }
@@ -77,13 +78,14 @@ impl Ends {
         loop {
             let response = ends.remove(&key);
             let response = response.unwrap_or_else(|| ask(topic, log, options));
-            // A consumer waits through an outage.
+            // After `Unavailable`, ask again: a consumer waits until an outage is over.
             let Some(offsets) = unless(ErrorKind::Unavailable, response.finish(Some(waker)))?
             else {
                 continue;
             };
             ends.insert(key, response);
-            // If the writer in the other process has died, nobody ends its transactions.
+            // A read-only broker stops before open transactions. If the writing process has died,
+            // they would never end.
             let is_stable = log.is_read_only() && options.isolation == Isolation::ReadCommitted;
             return Ok(offsets.map(|it| if is_stable { it.stable_end } else { it.log_end }));
         }

@@ -80,9 +80,9 @@ pub struct Consumer {
     group: Option<Arc<dyn GroupBackend>>,
     /// `None` if the partitions were assigned by hand.
     member: Option<Arc<dyn Membership>>,
-    /// In order.
+    /// Sorted by topic and partition.
     partitions: Vec<Assigned>,
-    /// The place in `partitions` where the next poll begins.
+    /// The index in `partitions` where the next poll begins.
     next: usize,
     sleeper: Arc<Sleeper>,
     /// Set by the program to end a poll.
@@ -116,13 +116,13 @@ impl Consumer {
     /// - `NotFound`: a topic that was assigned by hand was deleted.
     /// - `Fenced`: an automatic commit came too late, or another consumer has the same
     ///   `group_instance_id`.
-    /// - `Poisoned`: a partition has stopped after a failed write. What it has is returned first.
+    /// - `Poisoned`: a partition has stopped after a failed write. Its records are returned first.
     /// - `InvalidInput`: an assignor of the program has failed.
     /// - `Conflict`, `TooLarge`: a cluster has refused the member. See [`ConsumerOptions::build`].
     /// - `Closed`: the broker was closed.
     ///
-    /// After an error about one partition, its position is the same, and the next poll goes on with
-    /// the others.
+    /// After an error about one partition, the position in that partition is unchanged, and the
+    /// next poll goes on with the other partitions.
     pub fn poll(&mut self, timeout: Duration) -> Result<Records> {
         let found = self.try_poll()?;
         if found.is_some() || timeout.is_zero() {
@@ -135,8 +135,8 @@ impl Consumer {
 
     /// Returns the next records in async code, without a time limit.
     ///
-    /// Dropping the future loses no record. Files are opened and read on the calling thread. It
-    /// also waits for a sync when a group first stores where it begins, for example at
+    /// Dropping the future loses no record. Files are opened and read on the calling thread. That
+    /// thread also waits for a sync when a group first stores where it begins, for example at
     /// [`StartAt::Latest`].
     ///
     #[doc = example!(consumer)]
@@ -189,11 +189,12 @@ impl Consumer {
         Poll::Ready(found)
     }
 
-    /// Returns what `look` finds. `None`: it finds nothing, and `waker` is called when it may.
+    /// Returns the result of `attempt`. `None`: there is none yet, and `waker` is called when
+    /// another attempt may succeed.
     fn poll_with<T>(
         &mut self,
         waker: &Waker,
-        mut look: impl FnMut(&mut Self) -> Result<Option<T>>,
+        mut attempt: impl FnMut(&mut Self) -> Result<Option<T>>,
     ) -> Option<Result<T>> {
         if let Err(error) = self.options.broker.check_process() {
             return Some(Err(error));
@@ -201,7 +202,7 @@ impl Consumer {
         loop {
             // From here on, everything that this consumer waits for calls the waker.
             *self.sleeper.waker.lock() = Some(waker.clone());
-            if let Some(found) = look(self).transpose() {
+            if let Some(found) = attempt(self).transpose() {
                 return Some(found);
             }
             let is_due = |assigned: &Assigned| {
@@ -223,10 +224,10 @@ impl Consumer {
         }
     }
 
-    /// Gives up and takes over partitions, and reads nothing. `waker` is called at the next change.
+    /// Takes part in a rebalance, and reads nothing. `waker` is called at the group's next change.
     ///
-    /// In a cluster, this blocks until the commands of the member are applied. So the member has its
-    /// partitions afterwards, as it has without a cluster.
+    /// In a cluster, this blocks until the commands of the member are applied. So the member has
+    /// its partitions afterwards, as it has without a cluster.
     #[cfg(feature = "streams")]
     pub(crate) fn poll_group(&mut self, waker: &Waker) -> Result<()> {
         loop {
@@ -240,8 +241,8 @@ impl Consumer {
                 continue;
             }
             for index in 0..self.partitions.len() {
-                // Without a replica, this takes a response of the leader. It only serves commits,
-                // which report an error.
+                // Without a local replica, opening needs a response from the leader. Only commits
+                // need the open partition, and they report an error themselves.
                 let _ = self.open_late(index);
             }
             self.member.iter().for_each(|member| member.wait());
@@ -251,8 +252,8 @@ impl Consumer {
         }
     }
 
-    /// Returns records, or nothing because the consumer was woken or has ended. `None`: it has to
-    /// wait.
+    /// Returns records, which are empty if the consumer was woken or has ended. `None`: the
+    /// consumer has to wait.
     fn try_poll(&mut self) -> Result<Option<Records>> {
         if self.wakeup.take() {
             return Ok(Some(Records::default()));
@@ -269,8 +270,8 @@ impl Consumer {
         Ok((!records.is_empty() || self.has_ended()).then_some(records))
     }
 
-    /// What a poll does before it reads: it goes back after an abort, follows the group, and
-    /// commits if that is due.
+    /// What a poll does before it reads: rewind after an abort, take part in a rebalance, and
+    /// commit if that is due.
     fn rebalance_and_commit(&mut self) -> Result<()> {
         self.options.broker.check()?;
         let mut rewound = Ok(());
@@ -303,7 +304,7 @@ impl Consumer {
             let ticket = |(index, _): &(usize, usize)| self.partitions[*index].ticket;
             turns.make_contiguous().sort_by_key(ticket);
         }
-        // How many have their turn in this round, and what each of them gets.
+        // The turns that are left in this round, and the records and bytes that each turn may take.
         let (mut round, mut share) = (0, (0, 0));
         while let Some((index, bytes_max)) = turns.pop_front() {
             self.next = index;
@@ -334,7 +335,7 @@ impl Consumer {
                 self.open_late(index)
             };
             if self.partitions[index].committed.is_none() && self.options.commits_start() {
-                // It could not be opened before, or it was reset.
+                // The start is not committed yet: the partition was opened late, or was reset.
                 self.commit_start();
             }
             let assigned = &mut self.partitions[index];
@@ -342,12 +343,13 @@ impl Consumer {
             read_ahead.end_turn(assigned);
             match next_len {
                 Err(_) if assigned.is_deleted() => {}
-                // The records first. The next poll begins here, and returns the error.
+                // Return the records first. The next poll begins here, and returns the error.
                 Err(_) if !records.is_empty() => break,
                 Err(error) => {
                     self.next = index + 1;
                     self.options.broker.check()?;
-                    // While the broker is closing, a route fails before its partition is closed.
+                    // `Closed` means a deleted topic only if the partition itself is closed. While
+                    // the broker is closing, the route to a leader fails before that.
                     let is_deleted = error.kind() == ErrorKind::Closed
                         && assigned.log.as_ref().is_none_or(Partition::is_closed);
                     return Err(if is_deleted {
@@ -356,13 +358,13 @@ impl Consumer {
                         error
                     });
                 }
-                // It was reset, and there may be no next poll.
+                // The position was reset. Commit it now, because there may be no next poll.
                 Ok(None) if assigned.committed.is_none() && self.options.commits_start() => {
                     self.commit_start()
                 }
                 Ok(None) => {}
-                // Only the first record of a partition may exceed its limit, and only the first one
-                // of the poll that of the poll.
+                // A partition's first record may exceed `partition_bytes_max`. The poll's first
+                // record may exceed `poll_bytes_max`.
                 Ok(Some(len)) if len > bytes_max && bytes_max < partition_bytes_max => {}
                 Ok(Some(len)) if len > bytes_left && !records.is_empty() => break,
                 Ok(Some(_)) => {
@@ -374,7 +376,7 @@ impl Consumer {
                         (count_left - more.len(), bytes_left.saturating_sub(bytes));
                     records.append(more);
                     if bytes < bytes_max {
-                        // If the others leave something, it gets more.
+                        // The partition gets another turn if the others do not fill the poll.
                         turns.push_back((index, bytes_max - bytes));
                     }
                 }
@@ -384,7 +386,8 @@ impl Consumer {
         Ok(records)
     }
 
-    /// Tries again to open a partition, and announces it if that has waited for its position.
+    /// Tries again to open a partition. If the rebalance function has not been told of the
+    /// partition yet, tells it now that the position is known.
     #[cold]
     fn open_late(&mut self, index: usize) -> Result<()> {
         let count = self.partitions.len();
@@ -397,8 +400,8 @@ impl Consumer {
         self.announce(positions)
     }
 
-    /// Gives up partitions as the group says, and takes over new ones if the consumer goes on.
-    fn follow_group(&mut self, goes_on: bool) -> Result<()> {
+    /// Gives up the partitions that the group revokes. Takes over new ones if `takes_new` is set.
+    fn follow_group(&mut self, takes_new: bool) -> Result<()> {
         let mut result = Ok(());
         while let Some(polled) = self.member.as_ref().and_then(|it| it.poll().transpose()) {
             let assignment = polled.inspect_err(|error| {
@@ -420,20 +423,20 @@ impl Consumer {
                 mut owned, revoked, ..
             } = assignment;
             if !revoked.is_empty() {
-                // Some may go to another member before this one has begun with them.
+                // The group may revoke a partition before this consumer has begun to read it.
                 let mut begun = revoked.clone();
                 begun.retain(|partition| self.find(partition).is_ok());
                 result = result.and(self.give_up(&begun));
                 owned.retain(|(partition, _)| revoked.binary_search(partition).is_ok());
                 member.release(owned);
-            } else if goes_on {
+            } else if takes_new {
                 result = result.and(self.take_over(owned));
             }
         }
         result
     }
 
-    /// Removes the partitions that the member has not owned without a break.
+    /// Removes the partitions that the member has lost, even if it has got them back since.
     ///
     /// # Errors
     /// `Fenced` if the member was late, and has lost work that it would have committed
@@ -472,8 +475,8 @@ impl Consumer {
         lost
     }
 
-    /// Commits, and stops to read these partitions, which are in order. They still have to be
-    /// released.
+    /// Commits if that is automatic, and stops reading `partitions`, which are sorted. The caller
+    /// still has to release them in the group.
     fn give_up(&mut self, partitions: &[TopicPartition]) -> Result<()> {
         let committed = self.commit_automatically();
         let mut announced = partitions.to_vec();
@@ -492,8 +495,8 @@ impl Consumer {
         committed
     }
 
-    /// Begins to read the partitions that are new. `owned` is in order, and includes all that the
-    /// consumer reads already.
+    /// Begins to read the partitions that are new. `owned` is sorted, and includes all partitions
+    /// that the consumer reads already.
     fn take_over(&mut self, owned: Vec<(TopicPartition, Ownership)>) -> Result<()> {
         let count = owned.len();
         if count == self.partitions.len() {
@@ -506,11 +509,11 @@ impl Consumer {
                 .next_if(|kept| kept.partition == partition)
                 .unwrap_or_else(|| {
                     let mut new = Assigned::new(partition, Some(owner), &self.sleeper);
-                    // If it cannot be opened now, the poll that reads it tries again. But by then,
-                    // the log may have a later end.
+                    // If opening fails, the poll that reads the partition tries again. By then the
+                    // log may end later, so report the error unless the start is `Earliest`.
                     let error = new.open(&self.options, self.group.as_deref(), count).err();
-                    // It waits for a leader or a transaction. A process has its own positions, and
-                    // never reads with this consumer.
+                    // The position is unknown while the partition waits for a leader or a
+                    // transaction. A stream process has its own positions, and need not wait.
                     new.is_unannounced =
                         error.is_none() && new.log.is_none() && !self.options.is_for_process;
                     if error.is_some()
@@ -531,7 +534,7 @@ impl Consumer {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Tells the rebalance function of new partitions, and goes to the positions that it sets.
+    /// Tells the rebalance function of new partitions, and seeks to the positions that it sets.
     fn announce(&mut self, mut positions: BTreeMap<TopicPartition, u64>) -> Result<()> {
         if positions.is_empty() {
             return Ok(());
@@ -548,18 +551,18 @@ impl Consumer {
         Ok(())
     }
 
-    /// The place of a partition in `partitions`.
+    /// The index of a partition in `partitions`.
     fn find(&self, partition: &TopicPartition) -> Result<usize> {
-        let place = self
+        let index = self
             .partitions
             .binary_search_by(|assigned| assigned.partition.cmp(partition));
-        place.map_err(|_| error!(NotFound, "{partition} does not belong to this consumer"))
+        index.map_err(|_| error!(NotFound, "{partition} does not belong to this consumer"))
     }
 
     /// Whether the consumer has returned all records [before the end](ConsumerOptions::until_end).
     ///
-    /// Without that option, a consumer never ends. One that has ended goes on after a seek or an
-    /// aborted transaction, or if a poll gives it another partition.
+    /// Without that option, a consumer never ends. A consumer that has ended goes on after a seek
+    /// or an aborted transaction, or if a poll gives it another partition.
     ///
     #[doc = example!(orders)]
     /// let mut job = broker.consumer().assign([("orders", 0)]).until_end().build()?;
@@ -649,7 +652,7 @@ impl Consumer {
         // After a truncation, other records may have the offsets of those that have failed.
         let has_same_records = truncations == assigned.truncations;
         if self.options.is_transactional() && settled <= assigned.position && has_same_records {
-            assigned.unfinished.seek_ahead_of(settled);
+            assigned.unfinished.reset_after_seek(settled);
         } else {
             assigned.unfinished = Default::default();
         }
@@ -693,9 +696,10 @@ impl Consumer {
 
     /// The number of offsets from the next record of each partition to its end.
     ///
-    /// It is 0 if only markers of transactions and aborted records are left. Otherwise it counts
-    /// later markers and removed records too. A partition that could not be opened is left out.
-    /// In a cluster, so are those without a replica if a leader does not respond.
+    /// The lag is 0 if only transaction markers and aborted records are left. Otherwise it counts
+    /// later markers and removed records too. A partition that could not be opened is left out. If
+    /// a leader in a cluster does not respond, partitions without a local replica are left out too.
+    ///
     /// A member of a group has no partitions before its first poll. For the lag of the whole group,
     /// see [`Broker::describe_group`](crate::Broker::describe_group).
     ///
@@ -703,7 +707,7 @@ impl Consumer {
     /// assert_eq!(consumer.lag(), [(("orders", 0).into(), 3)]);
     #[doc = example!(end)]
     pub fn lag(&self) -> Vec<(TopicPartition, u64)> {
-        // Without a response, only a replica knows an end.
+        // If a leader does not respond, only the ends of local replicas are known.
         let logs = self.partitions.iter().flat_map(|assigned| &assigned.log);
         let is_known = Partition::refresh_bounds(logs, Freshness::Recent).is_ok();
         let mut positions = Vec::new();
@@ -772,8 +776,8 @@ impl Consumer {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `InvalidInput` if the consumer is no member of a group. `Fenced` if another one has replaced
-    /// it.
+    /// `InvalidInput` if the consumer is not a member of a group. `Fenced` if another consumer has
+    /// replaced this one.
     pub fn subscribe<N: Into<Arc<str>>>(
         &mut self,
         topics: impl IntoIterator<Item = N>,
@@ -802,7 +806,7 @@ impl Consumer {
             .map(drop)
     }
 
-    /// The id of this member in its group. `None`: it is no member.
+    /// The id of this member in its group. `None` if it is not a member.
     ///
     /// The member gets a new id if a cluster has removed it because its broker did not respond.
     ///
@@ -838,7 +842,7 @@ impl Consumer {
 
     /// Leaves the group, so that the other members get the partitions.
     ///
-    /// They get them at once, or after the `session_timeout` if this member is static.
+    /// The other members get them at once, or after the `session_timeout` if this one is static.
     ///
     /// First, the consumer commits what polls have returned if it [commits
     /// automatically](ConsumerOptions::auto_commit_every), and calls the [rebalance
@@ -847,7 +851,7 @@ impl Consumer {
     /// records may have ended in a panic.
     ///
     /// If a loop stops in the middle of a poll, call [`commit_through`](Self::commit_through) for
-    /// its last record first. Closing does not pass that commit.
+    /// its last record first. Closing then commits none of the remaining records.
     ///
     #[doc = example!(topic)]
     /// let member = broker.consumer().group("billing").subscribe(["orders"]);
@@ -877,7 +881,7 @@ impl Consumer {
     fn leave(&mut self) -> Result<()> {
         self.options.broker.check_process()?;
         self.forget_lost_commits();
-        // What was lost since the last poll can neither be committed nor given up.
+        // Partitions that were lost since the last poll can neither be committed nor given up.
         let lost = self.follow_group(false);
         self.follow_commits();
         let lost = if self.options.auto_commit_every.is_some() {
@@ -886,7 +890,7 @@ impl Consumer {
             Ok(())
         };
         let committed = self.give_up(&self.assignment()).and(lost);
-        // Leave first, so that the log also says since when the group has been empty.
+        // Leave before the flush, so that the flush also stores since when the group is empty.
         self.member.iter().for_each(|member| member.leave());
         committed.and(self.wait_for_commits())
     }
@@ -901,7 +905,7 @@ impl Consumer {
         self.group.as_ref().ok_or_else(no_group)
     }
 
-    /// Tells the group what the consumer wants. Returns `false` if the group knows these topics.
+    /// Sends the subscription to the group. Returns `false` if its topics have not changed.
     fn set_subscription(&mut self, subscription: Subscription) -> Result<bool> {
         self.options.broker.check()?;
         let Some(member) = &self.member else {

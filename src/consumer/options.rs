@@ -108,9 +108,9 @@ pub enum Rebalance<'a> {
     /// A partition whose position depends on a leader or on an open transaction comes in a later
     /// call, before any of its records is returned.
     ///
-    /// If a partition fails to open and nothing of it is committed, its position is 0. If that
-    /// stays, `start_at` decides.
-    /// So keep the default, [`StartAt::Earliest`], if your function sets the positions.
+    /// If a partition fails to open and has no committed offset, its position here is 0. If your
+    /// function leaves it at 0, `start_at` decides. So keep the default, [`StartAt::Earliest`], if
+    /// your function sets the positions.
     Assigned(&'a mut BTreeMap<TopicPartition, u64>),
     /// The member gives these partitions up when the call returns.
     ///
@@ -146,7 +146,7 @@ pub struct ConsumerOptions {
     pub(super) group: Option<String>,
     pub(super) subscription: Option<Subscription>,
     pub(super) start_at: StartAt,
-    /// `None`: that of each topic.
+    /// `None`: the read level of each topic.
     pub(super) read_level: Option<Durability>,
     pub(super) isolation: Isolation,
     pub(super) reset_below_start: Reset,
@@ -157,7 +157,7 @@ pub struct ConsumerOptions {
     pub(super) auto_commit_every: Option<Duration>,
     /// Set by `until_end`. Each consumer gets ends of its own when it is built.
     pub(super) ends: Option<Arc<Ends>>,
-    /// Those of the producer that `transactional` has named.
+    /// The aborts of the producer that was passed to `transactional`.
     pub(crate) aborts: Option<Arc<Aborts>>,
     instance_id: Option<Arc<str>>,
     client_id: Arc<str>,
@@ -211,8 +211,8 @@ impl Broker {
 
     /// Sets the committed offsets of a group without members.
     ///
-    /// If the group does not exist, this creates it. If it belongs to a stream process, the process
-    /// keeps its states and goes on at these offsets. It can only be moved forward.
+    /// If the group does not exist, this creates it. If the group belongs to a stream process, the
+    /// process keeps its states and goes on at these offsets. A process can only be moved forward.
     ///
     /// ```
     /// # use annals::{BrokerOptions, Record, StartAt, TopicOptions};
@@ -249,11 +249,12 @@ impl Broker {
             );
         }
         for partition in &partitions {
-            // Only other brokers may have its records, and the places are found in them.
+            // Open the partition first. Its records may be only on other brokers, and the seek
+            // needs them to find the offset.
             self.topic(&partition.topic)?
                 .partition(partition.partition)?;
         }
-        // It is just a consumer that commits without having read.
+        // A reset is a consumer that seeks and commits, without reading.
         let options = self.consumer().group(group).for_process();
         let mut consumer = options.assign(partitions.clone()).build()?;
         for (partition, start) in offsets {
@@ -285,9 +286,10 @@ impl ConsumerOptions {
     /// Reads these partitions, whatever other consumers read. Several calls add up.
     ///
     /// With a [`group`](Self::group), reading begins where the group has committed, and the
-    /// consumer can commit as long as the group has no members. Unlike a member, it commits where
-    /// it begins only if it commits automatically. If offsets
-    /// [expire](crate::BrokerOptions::offsets_retention), their time counts from its last commit.
+    /// consumer can commit as long as the group has no members. Unlike a member, this consumer
+    /// commits its start position only if it commits automatically. If offsets
+    /// [expire](crate::BrokerOptions::offsets_retention), the retention counts from its last
+    /// commit.
     ///
     #[doc = example!(orders)]
     /// for _ in 0..2 {
@@ -368,17 +370,17 @@ impl ConsumerOptions {
 
     /// Ends at the present end of the partitions, as a batch job does.
     ///
-    /// The consumer returns each record that was acknowledged before, and none that is sent later.
-    /// That is the same with a directory, in a cluster and over a connection. Then it
+    /// The consumer returns each record that was acknowledged before it was built, and none that is
+    /// sent later. That is the same with a directory, in a cluster and over a connection. Then it
     /// [has ended](Consumer::has_ended), and polls return at once. A
     /// [`RecordStream`](crate::RecordStream) ends as well.
     ///
     /// The consumer waits for a transaction that is open before the end, unless its broker is open
-    /// for reading only. Compaction may meanwhile replace a record by one behind the end.
+    /// for reading only. Compaction may meanwhile replace a record by one after the end.
     ///
     /// A member ends with the partitions that its group assigns to it, and does not wait for those
-    /// of other members. A partition that is created later ends where it ends when the member gets
-    /// it.
+    /// of other members. For a partition that is created later, the end is taken when the member
+    /// gets the partition.
     ///
     #[doc = example!(orders)]
     /// let mut job = broker.consumer().group("export").subscribe(["orders"]).until_end().build()?;
@@ -424,7 +426,8 @@ impl ConsumerOptions {
 
         /// Whether the consumer returns records of transactions that are open or aborted.
         ///
-        /// The default is [`Isolation::ReadCommitted`]. Kafka's Java client has the other one.
+        /// The default is [`Isolation::ReadCommitted`]. Kafka's Java client reads uncommitted
+        /// records by default.
         ///
         #[doc = setter_example!(orders)]
         /// let options = broker.consumer().isolation(Isolation::ReadUncommitted);
@@ -450,8 +453,8 @@ impl ConsumerOptions {
         ///
         /// The default is [`Reset::Error`].
         ///
-        /// The partition was truncated then, or the directory is not the one that the consumer has
-        /// read before.
+        /// That happens if the partition was truncated, or if the directory is not the one that the
+        /// consumer has read before.
         ///
         #[doc = setter_example!(orders)]
         /// let mut consumer = broker.consumer().assign([("orders", 0)]).reset_beyond_end(Reset::Earliest).build()?;
@@ -529,7 +532,7 @@ impl ConsumerOptions {
         ///
         /// The default is 45 seconds.
         ///
-        /// Members that are not static need no such time: dropping them tells the group.
+        /// Other members need no such timeout: they leave the group when they are dropped.
         ///
         #[doc = setter_example!(topic)]
         /// // A restart of this worker takes up to two minutes. Its partitions wait for it.
@@ -649,8 +652,8 @@ impl ConsumerOptions {
     /// - `TooLarge`: the group has 10,000 members, or there are 100,000 groups.
     /// - `Closed`: the broker is closed.
     ///
-    /// In a cluster, this does not wait for the other brokers. So a poll returns `Conflict` and
-    /// `TooLarge`.
+    /// In a cluster, this does not wait for the other brokers. So `Conflict` and `TooLarge` come
+    /// from a later poll instead.
     pub fn build(mut self) -> Result<Consumer> {
         self.check()?;
         if let Some(group) = &self.group
@@ -735,7 +738,7 @@ impl ConsumerOptions {
         Ok(consumer)
     }
 
-    /// Whether the consumer commits by itself where it begins.
+    /// Whether the consumer commits its start position without being asked.
     pub(super) fn commits_start(&self) -> bool {
         self.subscription.is_some() || self.auto_commit_every.is_some()
     }
@@ -796,7 +799,7 @@ impl ConsumerOptions {
 debug!(ConsumerOptions, |options| group: options.group);
 
 impl Subscription {
-    /// What the group has to know of the subscription.
+    /// The subscription in the coordinator's form, with the topics that it matches now.
     pub(super) fn resolve(&self, broker: &Broker) -> Result<coordinator::Subscription> {
         Ok(coordinator::Subscription {
             topics: self.topics(broker)?,
@@ -806,8 +809,8 @@ impl Subscription {
 
     /// The topics that are wanted now.
     fn topics(&self, broker: &Broker) -> Result<BTreeSet<Arc<str>>> {
-        // The group would take a topic that cannot be read now for a missing one, and the program
-        // would get no error.
+        // Fail if a topic cannot be read now. The group would treat that topic as missing, and the
+        // program would get no error.
         let check = |name: &str| unless(ErrorKind::NotFound, broker.known_topic(name)).map(drop);
         match self {
             Self::Names(names) => names
@@ -819,8 +822,8 @@ impl Subscription {
                     .topics()?
                     .into_iter()
                     .filter(|name| TopicKind::of(name) == TopicKind::User && rule(name));
-                // A permanent error must not stop all other topics.
-                // The group reports it when it looks at the topic.
+                // A permanent error of one topic must not stop all other topics. The group reports
+                // the error when it reads the settings of that topic.
                 names
                     .map(|name| {
                         check(&name)

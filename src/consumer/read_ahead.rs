@@ -1,27 +1,27 @@
 //! The limit for the memory that a consumer keeps between two polls.
 //!
 //! Each read of a partition brings about 128 KiB, or a whole batch, and a poll may take only a
-//! little of that. With many partitions, not all of them can keep such a buffer. Then those with a
-//! buffer are emptied first, and the others wait in a queue. So nothing is read twice, and each
-//! partition gets its turn.
+//! little of that. With many partitions, not all of them can keep such a buffer. Then polls first
+//! empty the existing buffers, and the partitions without a buffer wait in a queue. So nothing is
+//! read twice, and each partition gets its turn.
 
 use super::assigned::Assigned;
 
 /// However small the polls are, a consumer may read this far ahead.
-const LEN_MAX_LEAST: usize = 1 << 20;
+const LIMIT_BYTES_MIN: usize = 1 << 20;
 
 /// The bytes that each of `partition_count` partitions may fetch from its leader at a time.
 ///
 /// All of them fetch at once. They cannot take turns, because a fetch that waits for records or for
 /// a leader would keep the others waiting.
 pub(super) fn fetch_bytes_max(poll_bytes_max: usize, partition_count: usize) -> usize {
-    poll_bytes_max.max(LEN_MAX_LEAST) / partition_count.max(1)
+    poll_bytes_max.max(LIMIT_BYTES_MIN) / partition_count.max(1)
 }
 
 /// Decides during one poll which partitions may read from their files.
 pub(super) struct ReadAhead {
     len_max: usize,
-    /// The sum of `read_ahead_len` of all partitions, but for the one that has its turn.
+    /// The sum of `read_ahead_len` of all partitions, except the one whose turn it is.
     len: usize,
     /// The count of partitions that have a ticket.
     waiting: usize,
@@ -40,14 +40,14 @@ pub(super) enum Admission {
 impl ReadAhead {
     pub(super) fn new(partitions: &mut [Assigned], poll_bytes_max: usize) -> Self {
         let mut this = Self {
-            len_max: poll_bytes_max.max(LEN_MAX_LEAST),
+            len_max: poll_bytes_max.max(LIMIT_BYTES_MIN),
             len: partitions.iter().map(|one| one.read_ahead_len).sum(),
             waiting: 0,
             next_ticket: 0,
         };
         for assigned in partitions {
             if assigned.is_paused || assigned.progress.is_waiting() {
-                // No poll empties its buffer, so it would keep the others waiting for ever.
+                // No poll empties this buffer, so the other partitions could wait for ever.
                 if this.len >= this.len_max {
                     this.len -= assigned.read_ahead_len;
                     assigned.release();

@@ -1,19 +1,20 @@
-//! What a consumer and the transactions with its results know of each other.
+//! How a consumer rewinds when a transaction with the results of its records is aborted.
 //!
 //! The program gets records, puts their results into a transaction, and adds the positions. Three
 //! rules keep results and positions together:
 //!
 //! 1. After an abort, the next poll goes back to the first record that is not settled. A record is
-//!    *settled* if a transaction has committed it, or a seek has left all unsettled records. A seek
-//!    within them settles none, and no commit outside of a transaction may pass them.
-//! 2. If it is not known whether a transaction was committed, its partitions wait until the
-//!    offsets of the group tell.
+//!    *settled* if a transaction has committed its position, or if a seek has gone to an offset
+//!    outside of the unsettled records. A seek within the unsettled records settles none of them,
+//!    and no commit outside of a transaction may pass them.
+//! 2. If it is not known whether a transaction was committed, its partitions wait until the offsets
+//!    of the group show the outcome.
 //! 3. A transaction is refused if its positions could lack a record that the program has got, or
 //!    could cover a record whose results were aborted.
 //!
 //! So after an abort, no transaction passes the aborted records until a poll has returned them
-//! again. Nothing here guesses what the program has done with records that it had before: a
-//! transaction that repeats an aborted one looks exactly like one that has dropped its records.
+//! again. This module does not guess what the program has done with the records that it had before:
+//! a transaction that repeats an aborted one looks exactly like one that has dropped those records.
 
 use super::assigned::{Assigned, Sleeper};
 use super::{Consumer, StartAt};
@@ -29,26 +30,26 @@ use std::sync::Arc;
 use std::task::{Wake, Waker};
 use std::time::Instant;
 
-/// So many aborts in a row that go back to one offset cause a warning.
+/// After this many rewinds in a row to the same offset, the consumer logs a warning.
 const REPEATED_REWINDS_MAX: u32 = 10;
 
-/// How far one partition is settled. A seek beyond the unsettled records replaces it.
+/// How far one partition is settled. A seek outside of the unsettled records resets this.
 #[derive(Clone, Default)]
 pub(super) struct Progress {
     marks: Arc<Mutex<Marks>>,
     /// The number of the last poll that has returned records of the partition, and their offsets.
     pub(super) last_poll: Option<(u64, Range<u64>)>,
-    /// The records that a transactional stream has delivered, unless the program has said that
-    /// they have failed. Settled ones are removed from time to time.
+    /// The offsets that a transactional stream has delivered, except those that the program has
+    /// retried or rejected. Settled offsets are removed from time to time.
     delivered: BTreeSet<u64>,
-    /// The records that polls have returned since the consumer has had a producer, without the gaps
-    /// between them. Settled ones are removed from time to time.
+    /// The offsets that polls have returned since the consumer has had a producer. Offsets without
+    /// a record are left out. Settled ranges are removed from time to time.
     polled: VecDeque<Range<u64>>,
-    /// The end of the records that the program may still have from before the consumer went back.
+    /// The end of the records that the program may still hold from before a rewind.
     held_end: u64,
-    /// Taken over from [`Marks::in_doubt`]. The partition is not read while this is set.
+    /// Moved here from [`Marks::in_doubt`] by a poll. The partition is not read while this is set.
     awaited: Option<u64>,
-    /// Where the last abort has led, and how many in a row have led there.
+    /// The offset of the last rewind, and the count of rewinds in a row to that offset.
     rewinds: (u64, u32),
 }
 
@@ -57,13 +58,14 @@ pub(super) struct Progress {
 struct Marks {
     /// All records before this offset are settled.
     settled: u64,
-    /// The position in a transaction that has not ended, or that of a later seek before it.
+    /// The position that the open transaction has got. A later seek back lowers it.
     sent: Option<u64>,
-    /// The position in a transaction that may be committed or not.
+    /// The position in a transaction whose outcome is unknown.
     in_doubt: Option<u64>,
-    /// A seek has gone here after the position was sent. It stands if the transaction is committed.
+    /// The target of a seek after the position was sent. If the transaction commits, the records
+    /// before this offset are settled too.
     skipped_to: Option<u64>,
-    /// A transaction has committed a position, so the group knows of all earlier seeks.
+    /// A transaction has committed a position, so the group's offset reflects all earlier seeks.
     has_commit: bool,
 }
 
@@ -137,7 +139,7 @@ impl Progress {
         }
     }
 
-    /// Notes that the program gives up its results from `position` on, but not the earlier ones.
+    /// Notes that the program discards its results from `position` on, and keeps the earlier ones.
     fn put_back(&mut self, position: u64) {
         let mut marks = self.marks.lock();
         marks.sent = marks.sent.map(|sent| sent.min(position));
@@ -155,29 +157,29 @@ impl Progress {
     }
 }
 
-/// What a consumer shares with its transactions. The lock comes before that of [`Aborts`], and
-/// before that of any [`Marks`].
+/// What a consumer shares with its transactions. Take this lock before any lock of [`Aborts`] or
+/// [`Marks`].
 #[derive(Default)]
 pub(super) struct Link(Mutex<LinkState>);
 
 #[derive(Default)]
 struct LinkState {
-    /// The aborts of the producer that stores the results, and those of them that were noted.
+    /// The aborts of the producer that stores the results, and their counts at the last check.
     producer: Option<(Arc<Aborts>, AbortCounts)>,
     /// Counts the polls that have returned records, or the deliveries of a stream.
     poll_count: u64,
-    /// When a poll has first returned records since all earlier ones were committed or aborted.
+    /// The time of the first poll with records since the last commit or abort of all records.
     first_poll_at: Option<Instant>,
     /// A transaction that has not ended has positions of the consumer.
     is_in_transaction: bool,
     /// A transaction was aborted since the consumer last went back.
     is_aborted: bool,
-    /// The program has got records that no transaction covers, and has heard of no abort since. So
-    /// it may still put their results into a transaction.
+    /// The program has got records that no transaction covers, and has seen no abort since. So it
+    /// may still put their results into a transaction.
     may_hold_records: bool,
-    /// A poll has failed after records, before the consumer had a producer.
+    /// A poll has failed while the program may have held records, and no producer was known yet.
     has_failed_poll: bool,
-    /// The offsets of the group were found to fit, since the consumer has had this producer.
+    /// `ensure_not_overtaken` has succeeded since the consumer got this producer.
     has_checked_offsets: bool,
     /// Each transaction gets this error until the consumer has gone back.
     refusal: Option<Error>,
@@ -211,8 +213,8 @@ impl Link {
         state
     }
 
-    /// Fails while a transaction has positions of the consumer. Another commit would pass its
-    /// records, and an abort could not bring them back.
+    /// Fails while an open transaction has positions of the consumer. A plain commit would pass the
+    /// records of that transaction, and an abort could not bring them back.
     pub(super) fn ensure_no_transaction(&self) -> Result<()> {
         if self.lock().is_in_transaction {
             bail!(
@@ -281,8 +283,9 @@ impl Consumer {
         }
     }
 
-    /// Notes that a transactional stream yields an error. Within a transaction that loses nothing:
-    /// it has the results of what is acknowledged, and the other deliveries come again.
+    /// Notes that a transactional stream yields an error. That counts as an abort only outside of a
+    /// transaction. An open transaction has the results of the acknowledged deliveries, and the
+    /// other deliveries come again.
     #[cold]
     pub(super) fn note_failed_delivery(&self) {
         let is_open = |(aborts, _): &(Arc<Aborts>, _)| aborts.stage() > Stage::Closed;
@@ -292,7 +295,7 @@ impl Consumer {
         }
     }
 
-    /// Notes that a poll returns an error, after which the program may drop the records that it has.
+    /// Notes that a poll returns an error, after which the program may drop its records.
     #[cold]
     pub(super) fn note_failed_poll(&self) {
         // In a forked child, nobody would release the lock.
@@ -321,8 +324,9 @@ impl Consumer {
         }
     }
 
-    /// Fails if the group has moved on in a partition that was assigned by hand. Only members are
-    /// fenced by their group, and each new producer may follow another instance of the program.
+    /// Fails if another consumer has committed further in a partition that was assigned by hand. A
+    /// group fences only its members, and another instance of the program may have run before each
+    /// new producer.
     fn ensure_not_overtaken(&self) -> Result<()> {
         let group = self.group()?;
         // After a seek back, the offset of the group is ahead on purpose.
@@ -358,14 +362,14 @@ impl Consumer {
         }
     }
 
-    /// Goes back if a transaction was aborted. Each poll does this first.
+    /// Rewinds if a transaction was aborted. Each poll does this first.
     pub(super) fn follow_transactions(&mut self) -> Result<()> {
         let mut state = self.link.lock();
         let is_aborted = std::mem::take(&mut state.is_aborted);
         if is_aborted {
             state.first_poll_at = None;
-            // The program may still have records from a poll beside a failing `commit_async`. They
-            // come again now, so the next transaction could have their results twice.
+            // The program may still hold records that it polled while a `commit_async` was failing.
+            // They come again now, so the next transaction could have their results twice.
             state.refusal = state.may_hold_records.then(after_abort);
         }
         let mut result = Ok(());
@@ -384,7 +388,7 @@ impl Consumer {
                     true => progress.held_end.max(progress.results_end()),
                     false => 0,
                 };
-                // The place to go back to is known when the wait is over.
+                // If the outcome is unknown, the offset to rewind to is known only after the wait.
                 let from = progress.uncovered_from().filter(|_| !progress.is_waiting());
                 // A later transaction may still be running, and fail too.
                 let sent = progress.marks.lock().sent;
@@ -414,14 +418,15 @@ impl Consumer {
         result
     }
 
-    /// The offset to which the next poll takes a partition back, if it does.
+    /// The offset to which the next poll rewinds a partition. `None`: it does not rewind.
     pub(super) fn rewinds_to(&self, assigned: &Assigned) -> Option<u64> {
         // In a forked child, nobody would release the locks.
         self.options.broker.check_process().ok()?;
         self.link.lock().rewinds_to(&assigned.progress)
     }
 
-    /// Moves a partition to `start`. Returns `false` if it stays, because a transaction is in doubt.
+    /// Seeks to `start`. Returns `false` if the position stays, because the outcome of a
+    /// transaction is unknown.
     pub(super) fn seek_within_transactions(
         &mut self,
         index: usize,
@@ -447,7 +452,7 @@ impl Consumer {
         let outcome = if earlier.is_in_doubt()
             && (earlier.settled()..=old_position).contains(&position)
         {
-            // To go back could double the results, and to stay could lose them.
+            // Repeating the records could double their results, and skipping could lose them.
             Ok(false)
         } else if let (Some(first), true) = (passed, goes_back) {
             Err(error!(
@@ -499,7 +504,8 @@ impl Consumer {
 
     /// The partitions whose positions a commit stores.
     pub(super) fn committable(&self) -> impl Iterator<Item = &Assigned> {
-        // The commit must not replace the offset of a transaction that has succeeded after all.
+        // Leave out partitions in doubt: their transaction may have succeeded after all, and a
+        // commit must not overwrite its offset.
         let open = self.partitions.iter().filter(|it| it.log.is_some());
         open.filter(|assigned| !assigned.progress.is_in_doubt())
     }
@@ -527,10 +533,11 @@ impl Assigned {
         }
     }
 
-    /// Follows a seek, which has replaced the `earlier` progress.
+    /// Restores the `earlier` progress, which a seek has reset, if the seek stays within the
+    /// unsettled records.
     ///
-    /// If the seek has put back some of the unsettled records, the program may have results for the
-    /// others, which an abort would lose. So the earlier progress goes on then.
+    /// The program may have results for the unsettled records before the new position. An abort has
+    /// to bring those records back.
     pub(super) fn keep_unsettled(&mut self, mut earlier: Progress) {
         let unsettled = earlier.settled() + 1..=earlier.results_end().max(earlier.held_end);
         earlier.put_back(self.position);
@@ -549,11 +556,11 @@ pub(crate) enum Ending {
     Committed,
 }
 
-/// The transaction's side: the consumers whose positions it has. They hear of its end when this is
-/// dropped.
+/// The transaction's side: the consumers whose positions the transaction has. Dropping this tells
+/// them how the transaction has ended.
 #[derive(Default)]
 pub(crate) struct Inputs {
-    /// Those of the producer.
+    /// The aborts of the transaction's producer.
     aborts: Option<Arc<Aborts>>,
     consumers: Vec<Input>,
     pub(crate) report: Report,
@@ -648,18 +655,18 @@ impl Inputs {
     }
 
     /// Fails if a consumer has returned or put back records since the transaction last got its
-    /// positions, or if the transaction has results and has never got them.
+    /// positions, or if the transaction has results and no positions at all.
     pub(crate) fn ensure_complete(&self) -> Result<()> {
         let has_moved = |input: &Input| {
             let mut offsets = input.offsets.values();
             input.poll_count != input.link.lock().poll_count
                 || offsets.any(|(offset, marks)| marks.lock().sent != Some(*offset))
         };
-        // The inputs of a commit that runs beside further polls were checked before it began.
+        // `commit_async` has checked this already, and the consumers may have polled again since.
         if self.report == Report::Later {
             return Ok(());
         }
-        // A transaction with positions of one consumer need not have results of the others.
+        // Positions of one consumer are enough: the results need not come from the others.
         let aborts = self.aborts.as_ref().filter(|_| self.consumers.is_empty());
         if aborts.is_some_and(|it| it.lacks_positions()) {
             bail!(
@@ -702,7 +709,7 @@ impl LinkState {
         self.may_hold_records &= report == Report::Later;
     }
 
-    /// Watches the aborts of this producer from now on, and catches up with the earlier ones.
+    /// Watches the aborts of this producer from now on, and notes aborts that were missed before.
     fn watch(&mut self, aborts: &Arc<Aborts>, consumer: &Consumer) -> Result<()> {
         match &self.producer {
             Some((watched, _)) if Arc::ptr_eq(watched, aborts) => return Ok(()),
@@ -719,7 +726,7 @@ impl LinkState {
         self.producer = Some((aborts.clone(), counts));
         aborts.add_watcher(&consumer.link);
         self.has_checked_offsets = false;
-        // A consumer that is going to go back has missed nothing.
+        // A consumer that is about to rewind anyway has missed nothing.
         let has_missed_abort = !self.is_aborted
             && (self.first_poll_at.zip(counts.last_at)).is_some_and(|(poll, abort)| poll <= abort);
         let has_missed_error = std::mem::take(&mut self.has_failed_poll);
@@ -729,7 +736,7 @@ impl LinkState {
         Ok(())
     }
 
-    /// Where the next poll goes back to, if it does.
+    /// The offset to which the next poll rewinds. `None`: it does not rewind.
     fn rewinds_to(&self, progress: &Progress) -> Option<u64> {
         if progress.is_in_doubt() {
             return Some(progress.marks.lock().settled);
@@ -779,7 +786,8 @@ impl Drop for Inputs {
         if let Some(aborts) = &self.aborts {
             aborts.note(self.report);
         }
-        // Only now, or a consumer would go back twice.
+        // Wake the consumers only after the abort is counted. Otherwise a consumer could rewind
+        // now, and a second time when it sees the new count.
         for input in self.consumers.drain(..) {
             input.sleeper.wake();
         }

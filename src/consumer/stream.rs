@@ -107,8 +107,8 @@ type Decode<T> = dyn Fn(RecordRef<'_>) -> Result<T> + Send + Sync;
 ///
 /// Records after the first unfinished one come again after a restart, even if they were
 /// acknowledged. [`stop_on`](Self::stop_on) avoids that. They also come again, to the new owner,
-/// when their partition moves to another member. A rebalance does not wait for them, so the new
-/// owner can begin while the program still has them.
+/// when their partition moves to another member. A rebalance does not wait for deliveries, so the
+/// new owner can begin while the program still holds them.
 ///
 /// # Order
 ///
@@ -190,7 +190,7 @@ impl<T> RecordStream<T> {
     /// long key first. The header `annals.error.truncated` then has the length of the whole value.
     /// In a compacted topic, a record without a key gets one such as `orders-0@42`.
     ///
-    /// If the stream also reads this topic, those records fail as if there was no such topic.
+    /// If the stream also reads this topic, the records from this topic get no dead letters.
     #[doc(alias = "dlq")]
     #[must_use]
     pub fn dead_letters(mut self, topic: &Topic) -> Self {
@@ -212,9 +212,9 @@ impl<T> RecordStream<T> {
 
     /// Stops the stream gracefully when `signal` completes, for example `tokio::signal::ctrl_c()`.
     ///
-    /// From then on it delivers no new records, only the retries of those that have begun. It ends
-    /// when all of them are finished, so that the next start repeats none. It waits no longer than
-    /// the [`stop_timeout`](Self::stop_timeout). A second call replaces the signal.
+    /// From then on the stream delivers no new records, only retries of earlier ones. It ends when
+    /// all delivered records are finished, so that the next start repeats none. It waits no longer
+    /// than the [`stop_timeout`](Self::stop_timeout). A second call replaces the signal.
     #[must_use]
     pub fn stop_on(mut self, signal: impl Future + Send + 'static) -> Self {
         let queue = &mut self.dispatcher.queue;
@@ -225,8 +225,8 @@ impl<T> RecordStream<T> {
 
     /// How long a stopped stream waits for its unfinished records.
     ///
-    /// The default is 20 seconds. Then the stream ends with a `tracing` warning. Deliveries that the
-    /// program still has can be acknowledged until it closes the stream.
+    /// The default is 20 seconds. Then the stream ends with a `tracing` warning. The program can
+    /// acknowledge the deliveries that it still holds until it closes the stream.
     #[must_use]
     pub fn stop_timeout(mut self, timeout: Duration) -> Self {
         self.dispatcher.queue.policy.stop_timeout = timeout;
@@ -236,8 +236,8 @@ impl<T> RecordStream<T> {
     /// Whether the stream was stopped, has finished all records, or its broker was closed.
     ///
     /// A stream that reads [`until_end`](ConsumerOptions::until_end) returns `None` as soon as it
-    /// has nothing left to deliver. It has ended when those deliveries are finished, too. If one of
-    /// them fails instead, the stream goes on with its retry.
+    /// has nothing left to deliver. It has ended only when all its deliveries are finished. If a
+    /// delivery fails instead, the stream goes on with the retry.
     ///
     #[doc = example!(orders)]
     /// let mut job = broker.consumer().group("export").subscribe(["orders"]).until_end().stream()?;
@@ -318,8 +318,8 @@ impl<T> RecordStream<T> {
 
     /// Delivers no new records of a partition until [`resume`](Self::resume) is called.
     ///
-    /// Records that have begun are still retried. The pause ends if the partition moves to another
-    /// member.
+    /// Records that were delivered are still retried. The pause ends if the partition moves to
+    /// another member.
     ///
     /// # Errors
     /// As for [`Consumer::pause`].
@@ -415,7 +415,10 @@ impl<T> RecordStream<T> {
             Poll::Ready(Err(error)) => Round::Item(Some(Err(error))),
             Poll::Ready(Ok(None)) => Round::Item(None),
             Poll::Ready(Ok(Some(claim))) => {
-                match self.unless_decided(claim).and_then(|it| self.deliver(it)) {
+                match self
+                    .repeat_earlier_outcome(claim)
+                    .and_then(|it| self.deliver(it))
+                {
                     Some(item) => {
                         let consumer = &mut self.dispatcher.consumer;
                         if let Ok(delivery) = &item
@@ -432,9 +435,9 @@ impl<T> RecordStream<T> {
         }
     }
 
-    /// Gives a record that an abort has brought back the outcome that it had. A failure then leads
-    /// to its retry or its dead letter, as it would have without the abort.
-    fn unless_decided(&mut self, claim: Claim) -> Option<Claim> {
+    /// If an abort has brought the record back, gives it its earlier outcome and returns `None`. A
+    /// failure then leads to a retry or a dead letter, as it would have without the abort.
+    fn repeat_earlier_outcome(&mut self, claim: Claim) -> Option<Claim> {
         let record = claim.record();
         let unfinished = self.unfinished_of(&record);
         match unfinished.and_then(|it| it.earlier(record.offset()).cloned()) {
@@ -494,7 +497,7 @@ impl<T> RecordStream<T> {
 
 enum Round<T> {
     Item(Option<Result<Delivery<T>>>),
-    /// A record that the program does not get. The next one may be there already.
+    /// A record that is not delivered to the program. The next record may be ready already.
     Skipped,
     Pending,
 }

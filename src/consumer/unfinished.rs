@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A commit ends at the first of these records. They belong to the consumer's entry for the
-//! partition, so they are forgotten with it when the partition is given up or lost.
+//! partition, so they are dropped with that entry when the partition is given up or lost.
 
 use super::delivery::{Failure, Outcomes};
 use crate::Receipt;
@@ -21,7 +21,8 @@ use std::time::Duration;
 /// Always empty in a consumer that is polled directly: there, a poll finishes its records.
 #[derive(Default)]
 pub(super) struct Unfinished {
-    /// Records that the program has or will get, and an index before which all are finished.
+    /// The reads whose records the program has or will get. In each, all records before the index
+    /// are finished.
     open: Vec<(Arc<Outcomes>, usize)>,
     /// Failed records, by the time of their next step and their offset.
     delayed: BTreeMap<(Duration, u64), (Failed, Step)>,
@@ -29,9 +30,9 @@ pub(super) struct Unfinished {
     pub(super) dead_letters: Vec<(Failed, Receipt)>,
     /// The first failed record that a stopping stream has left for the next start.
     abandoned: Option<u64>,
-    /// What has become of records that an abort brings back, by their offsets.
+    /// The outcomes of records that an abort may bring back, by their offsets.
     earlier: BTreeMap<u64, Earlier>,
-    /// The deliveries from before an abort that the program may still have, with their indexes.
+    /// Reads from before an abort, with the indexes of the deliveries that the program may hold.
     outdated: Vec<(Arc<Outcomes>, Vec<usize>)>,
 }
 
@@ -39,7 +40,7 @@ pub(super) struct Unfinished {
 /// failure aborts each transaction would never use up its retries.
 #[derive(Clone)]
 pub(super) enum Earlier {
-    /// It was skipped, or has a dead letter.
+    /// The record was skipped, or has a dead letter.
     SetAside,
     Failed {
         attempt: u32,
@@ -63,7 +64,7 @@ pub(super) enum Step {
     SendDeadLetter,
 }
 
-/// How much is unfinished.
+/// The count and the bytes of unfinished records, or the room that is left for them.
 #[derive(Default)]
 pub(super) struct Load {
     pub(super) count: usize,
@@ -157,13 +158,13 @@ impl Unfinished {
         self.delayed.keys().next().map(|(due, _)| *due)
     }
 
-    /// Takes out a record whose delay is over. The caller has to put it back, too.
+    /// Takes out a record whose delay is over. The caller has to put it back, as for `take_failed`.
     pub(super) fn take_due(&mut self, now: Duration) -> Option<(Failed, Step)> {
         let first = self.delayed.first_entry()?;
         (first.key().0 <= now).then(|| first.remove())
     }
 
-    /// Forgets the unfinished records, because they come again, but not how they have failed.
+    /// Forgets the unfinished records, because they come again. Remembers their failures.
     pub(super) fn rewind(&mut self) {
         let is_dropped = |it: &Failed| matches!(it.failure, Failure::Dropped);
         let (dropped, mut declined): (Vec<_>, Vec<_>) =
@@ -176,8 +177,8 @@ impl Unfinished {
                  failed, call `retry` or `reject`"
             );
         }
-        // A program that leaves its loop at one record also drops all others that it has. So these
-        // keep the attempts that they had before.
+        // A program that leaves its loop at one record also drops all other deliveries that it
+        // holds. So a dropped delivery uses up no attempt.
         for mut failed in dropped.into_iter().filter(|it| it.attempt > 1) {
             (failed.attempt, failed.is_reported) = (failed.attempt - 1, true);
             failed.failure = Failure::Retry(failed.failure.reason().into());
@@ -185,7 +186,7 @@ impl Unfinished {
         }
         let mut rewound = Self::default();
         rewound.earlier = std::mem::take(&mut self.earlier);
-        // They hold back the position until they are durable.
+        // Dead letters hold back the position until they are durable.
         rewound.dead_letters = std::mem::take(&mut self.dead_letters);
         for (failed, _) in &rewound.dead_letters {
             let offset = failed.record.offset();
@@ -200,7 +201,8 @@ impl Unfinished {
             };
             rewound.earlier.insert(failed.record.offset(), earlier);
         }
-        // The transactions with the results of earlier late acknowledgements are aborted too.
+        // Watch only the deliveries that are still unfinished. The results of earlier late
+        // acknowledgements are in transactions that were aborted too.
         let outdated = self.outdated.iter().map(|(outcomes, _)| outcomes);
         let all = outdated.chain(self.open.iter().map(|(outcomes, _)| outcomes));
         let held = all.filter(|outcomes| Arc::strong_count(outcomes) > 1);
@@ -210,9 +212,9 @@ impl Unfinished {
         *self = rewound;
     }
 
-    /// Follows a seek that goes back to no record before `settled`. A record that has a dead letter
-    /// must not get a result in a later transaction too.
-    pub(super) fn seek_ahead_of(&mut self, settled: u64) {
+    /// Forgets the unfinished records after a seek to `settled` or later, but keeps the earlier
+    /// outcomes. A record that has a dead letter must not also get a result in a transaction.
+    pub(super) fn reset_after_seek(&mut self, settled: u64) {
         self.settle(settled);
         let mut next = Self::default();
         next.earlier = std::mem::take(&mut self.earlier);
@@ -224,8 +226,8 @@ impl Unfinished {
         *self = next;
     }
 
-    /// The offset of a delivery from before the last abort that was acknowledged after it. Its record
-    /// comes again, so it could get two results.
+    /// The offset of a delivery from before the last abort that was acknowledged after that abort.
+    /// Its record comes again, so it could get two results.
     pub(super) fn find_late_ack(&mut self) -> Option<u64> {
         let mut found = None;
         self.outdated.retain(|(outcomes, indexes)| {
@@ -237,7 +239,7 @@ impl Unfinished {
         found
     }
 
-    /// Forgets what has become of the records from `offset` on, because others may replace them.
+    /// Forgets the outcomes from `offset` on, because other records may get these offsets.
     pub(super) fn forget_from(&mut self, offset: u64) {
         self.earlier.split_off(&offset);
     }
@@ -250,7 +252,7 @@ impl Unfinished {
         self.earlier.insert(offset, Earlier::SetAside);
     }
 
-    /// Forgets what has become of the records before `settled`, which no abort brings back.
+    /// Forgets the outcomes of the records before `settled`, which no abort brings back.
     pub(super) fn settle(&mut self, settled: u64) {
         self.earlier = self.earlier.split_off(&settled);
     }

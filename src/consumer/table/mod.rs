@@ -40,8 +40,8 @@ use std::time::Duration;
 ///
 /// The topic need not be [compacted](crate::Compaction). If it is, it takes little space, and a
 /// table loads quickly after a restart. Records without a key are left out. All values have to fit
-/// into memory. Records that the retention deletes go from the table as well, so a retention is a
-/// time to live for keys. Each table warns of that once, by `tracing`.
+/// into memory. Records that the retention deletes are removed from the table as well, so a
+/// retention is a time to live for keys. Each table warns of that once, by `tracing`.
 ///
 /// Do not add partitions to such a topic: the later records of a key may then be in another
 /// partition, and its old value stays in the first.
@@ -93,8 +93,8 @@ impl Table {
 impl<T: 'static> Table<T> {
     /// Reads a whole typed topic into a new table of its events.
     ///
-    /// Each value is decoded once, when it is read. One that does not decode is an error of its
-    /// key alone, until a later record replaces it.
+    /// Each value is decoded once, when it is read. A value that does not decode is an error only
+    /// for its key, until a later record replaces it.
     ///
     #[doc = example!(table)]
     /// let table = Table::open_typed(&prices.typed::<u32>())?;
@@ -141,7 +141,7 @@ impl<T: ?Sized> Table<T> {
     }
 
     fn find(&self, key: &[u8]) -> Option<&Value<T>> {
-        // If the producer has another partitioner, the key is elsewhere.
+        // Try the default partition of the key first. A producer may have used another partitioner.
         let expected = self
             .partitions
             .get(self.topic.partition_for_key(key) as usize);
@@ -177,9 +177,10 @@ impl<T: ?Sized> Table<T> {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// `Unavailable` with [`Cause::OpenTransaction`](crate::Cause::OpenTransaction) if the wait was
-    /// in vain. Otherwise as for [`Topic::partition`] and [`Partition::read`]. After an error, the
-    /// table is behind, and may have a part of a transaction. The next call goes on from there.
+    /// `Unavailable` with [`Cause::OpenTransaction`](crate::Cause::OpenTransaction) if a
+    /// transaction is still open after the wait. Otherwise as for [`Topic::partition`] and
+    /// [`Partition::read`]. After an error, the table is behind, and may have a part of a
+    /// transaction. The next call goes on from there.
     pub fn update(&mut self) -> Result<()> {
         self.update_within(TRANSACTION_WAIT)
     }
@@ -239,7 +240,8 @@ impl<T: ?Sized> Table<T> {
 
     fn read_round(parts: &mut [Part<T>], update: &mut Update<'_, T>) -> Result<Progress> {
         Partition::refresh_bounds(parts.iter().map(Part::log), Freshness::Confirmed)?;
-        // All waits come first. So a transaction that stays open usually leaves the table as it is.
+        // Wait for all partitions before reading any. So if a transaction stays open, the update
+        // usually fails without changing the table.
         let offsets = parts.iter_mut().map(|part| part.wait_for_offsets(update));
         let offsets = offsets.collect::<Result<Vec<_>>>()?;
         let mut progress = Progress::Done;

@@ -1,13 +1,13 @@
 //! The keys of one partition of a table, and how they follow its log.
 //!
-//! The records of a transaction are kept aside until its marker is read. That makes it whole within
-//! a partition. To make it whole in all of them, an update has two rounds:
+//! The records of a transaction are kept aside until its marker is read. That makes the transaction
+//! atomic within a partition. To make it atomic across partitions, an update has two rounds:
 //!
 //! 1. Read each partition to its end, and apply each transaction whose marker is found.
 //! 2. Those transactions had stored all their records before their first marker. So read each
 //!    partition to its new end, and apply only what belongs to them.
 //!
-//! Other transactions stay aside until the next update. So this needs no moment at which all
+//! Other transactions stay aside until the next update. So an update needs no moment at which all
 //! producers pause.
 
 use super::{Decode, Value};
@@ -19,7 +19,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::time::Duration;
 
-/// For each key, the offset of its last record, and what that record says.
+/// For each key, the offset and the value of its last record.
 type Keys<V> = HashMap<Box<[u8]>, (u64, V)>;
 
 pub(super) struct Part<T: ?Sized> {
@@ -28,7 +28,7 @@ pub(super) struct Part<T: ?Sized> {
     values: Keys<Value<T>>,
     /// The committed transactions that are not applied yet.
     pending: Vec<Pending<T>>,
-    /// The start of the log when the records before it were last removed.
+    /// The start offset of the log at the last call of `forget_before`.
     start: u64,
     /// The count of truncations when the reader began.
     truncations: u64,
@@ -36,8 +36,9 @@ pub(super) struct Part<T: ?Sized> {
     covered_to: u64,
     /// Before this offset, open transactions hide no confirmed record.
     searched_to: u64,
-    /// When the update that runs has begun, and when the last one that has succeeded did.
+    /// When the running update has begun.
     update_start: Timestamp,
+    /// When the last successful update has begun.
     current_at: Timestamp,
 }
 
@@ -45,7 +46,7 @@ pub(super) struct Part<T: ?Sized> {
 struct Pending<T: ?Sized> {
     producer_id: i64,
     first_offset: u64,
-    /// `None` until it was read.
+    /// `None` until the marker was read.
     marker: Option<Marker>,
     /// `None` stands for a tombstone. A key is removed when a later record of it is applied.
     changes: Keys<Option<Value<T>>>,
@@ -72,7 +73,7 @@ pub(super) enum Progress {
 enum Read {
     Records,
     End,
-    /// The partition was emptied, and is read from its start.
+    /// The keys of the partition were cleared, and it is read again from its start.
     Restarted,
 }
 
@@ -98,7 +99,7 @@ impl<'a, T: ?Sized> Update<'a, T> {
         !self.commits.is_empty()
     }
 
-    /// Whether this update applies the transaction that `marker` ends. The first round takes all.
+    /// Whether this update applies the transaction that `marker` ends. The first round applies all.
     fn admit(&mut self, marker: Marker) -> bool {
         let transaction = (marker.producer_epoch, marker.transaction);
         if self.is_second_round {
@@ -109,7 +110,7 @@ impl<'a, T: ?Sized> Update<'a, T> {
         true
     }
 
-    /// Whether the table is behind, or has a part of a transaction, as long as it lacks `step`.
+    /// Whether the table would be out of date without `step`, or have only a part of a transaction.
     fn needs(&self, step: &TransactionStep) -> bool {
         match step {
             TransactionStep::Records { producer_id, .. } => {
@@ -182,13 +183,14 @@ impl<T: ?Sized> Part<T> {
         }
     }
 
-    /// Whether compaction may have removed a record in favour of one that is not applied yet. Then
-    /// its key would be missing.
+    /// Whether compaction may have removed a record in favour of a later record that is not applied
+    /// yet. Then the key would be missing from the table.
     pub(super) fn is_overtaken_by_compaction(&self) -> bool {
         self.reader.replaced_to() > self.covered_to
     }
 
-    /// Returns the offsets of the log, when no open transaction hides one that the update needs.
+    /// Waits until no open transaction hides an offset that the update needs. Returns the offsets
+    /// of the log.
     pub(super) fn wait_for_offsets(&mut self, update: &mut Update<'_, T>) -> Result<Range<u64>> {
         let all = self.log.refresh(Durability::Written)?;
         let end = all.next_offset;
@@ -205,7 +207,7 @@ impl<T: ?Sized> Part<T> {
     }
 
     /// Whether the update needs one of the offsets `from..end`, which an open transaction hides.
-    /// It does not if they have only records of transactions that are open or aborted.
+    /// It needs none if they hold only records of transactions that are open or aborted.
     fn is_needed(&mut self, mut from: u64, end: u64, update: &Update<'_, T>) -> Result<bool> {
         if !update.is_second_round && self.log.truncations() == self.truncations {
             from = from.max(self.searched_to);
@@ -247,7 +249,7 @@ impl<T: ?Sized> Part<T> {
         let (mut read_to, mut markers_end) = (0, 0);
         while let Some(index) = self.pending.iter().position(is_unfinished) {
             if self.pending[index].first_offset >= read_to {
-                // Its records could be read, so its marker is stored by now.
+                // The records of this transaction could be read, so its marker is stored by now.
                 read_to = self.reader.next_offset();
                 Partition::refresh_bounds([&self.log], Freshness::Confirmed)?;
                 markers_end = self.log.refresh(Durability::Written)?.next_offset;
