@@ -1,27 +1,28 @@
 //! The aborts of transactional producers, which their consumers watch.
 //!
 //! A transaction that ends before it has got positions does not know its consumers. So the producer
-//! only counts its aborts here, and `consumer/rewind.rs` draws the conclusions.
+//! only counts its aborts here, and the consumers rewind when they see a new count
+//! (`consumer/rewind.rs`).
 //!
-//! A program may replace its producer after each error. So an abort also counts for the earlier
-//! producers with the same id, which consumers may still watch. It does not count for later ones
-//! that exist already, or a fenced producer would disturb its successor.
+//! A program may replace its producer after each error. So an abort also counts for the older
+//! producers with the same id, which consumers may still watch. It does not count for newer
+//! producers, because a fenced producer must not disturb its successor.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-/// With more transactional ids, those are forgotten that no producer or consumer uses.
+/// At this many transactional ids, the ids that no producer or consumer uses are forgotten.
 const IDS_MAX: usize = 10_000;
 
-/// How the program hears that a transaction has failed.
+/// How the program learns that a transaction has failed.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(crate) enum Report {
     /// A call has returned an error, or the program has ended the transaction itself.
     #[default]
     AtOnce,
-    /// The program may hear of it at any time or never, and may keep the records that it has.
+    /// The program may learn of the failure at any time or never, and may keep its records.
     Later,
 }
 
@@ -38,7 +39,7 @@ pub(crate) enum Stage {
 pub(crate) struct AbortCounts {
     pub(crate) reported_at_once: u64,
     pub(crate) reported_later: u64,
-    /// This time only orders aborts and polls, which a manual clock could not do.
+    /// Only used to order aborts and polls. A manual clock could give both the same time.
     pub(crate) last_at: Option<Instant>,
 }
 
@@ -54,14 +55,14 @@ pub(crate) struct Aborts {
     stage: Mutex<Stage>,
     counts: Mutex<AbortCounts>,
     watchers: Mutex<Vec<Weak<dyn Watcher>>>,
-    /// The lock comes before those of all producers.
+    /// Take this lock before `stage` or `counts` of any producer.
     lineage: Arc<Mutex<Lineage>>,
 }
 
 /// The producers of one transactional id.
 #[derive(Default)]
 struct Lineage {
-    /// The oldest is the first.
+    /// Oldest first.
     producers: Vec<Weak<Aborts>>,
     last_abort_at: Option<Instant>,
 }
@@ -76,8 +77,9 @@ impl Aborts {
         self.note_up_to(Some(self), report);
     }
 
-    /// Counts an error that is no abort, but after which the program may drop its records: that of a
-    /// poll, of a receipt, or of a new producer. It concerns all producers of the id.
+    /// Counts an error that is not an abort, but after which the program may drop its records: a
+    /// poll, a receipt or the start of a producer has failed. It counts for all producers of the
+    /// id.
     pub(crate) fn note_error(&self) {
         self.note_up_to(None, Report::Later);
     }
@@ -91,7 +93,7 @@ impl Aborts {
 
     /// Whether the open transaction has results, and lacks the positions of a consumer.
     pub(crate) fn lacks_positions(&self) -> bool {
-        // The lock of a watcher comes first.
+        // Copy the list, because a watcher's lock must not be taken while `watchers` is locked.
         let watchers = self.watchers.lock().clone();
         let mut watchers = watchers.iter().filter_map(Weak::upgrade);
         let has_results = *self.stage.lock() == Stage::HasResults;
@@ -102,7 +104,7 @@ impl Aborts {
         *self.stage.lock() = stage;
     }
 
-    /// That of the transaction which the program has, with any producer of the id.
+    /// The furthest stage of a transaction among all producers of the id.
     pub(crate) fn stage(&self) -> Stage {
         let lineage = self.lineage.lock();
         let producers = lineage.producers.iter().filter_map(Weak::upgrade);
@@ -110,6 +112,7 @@ impl Aborts {
         stages.max().unwrap_or(Stage::Closed)
     }
 
+    /// Counts an abort for the producers from the oldest up to `last`, or for all of them.
     fn note_up_to(&self, last: Option<&Self>, report: Report) {
         let mut lineage = self.lineage.lock();
         lineage.last_abort_at = Some(Instant::now());

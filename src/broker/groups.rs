@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-/// How long a program that asks for an offset waits for a committed transaction to store it.
+/// How long `fetch_committed` waits for a committed transaction to publish its offset.
 const PUBLICATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A group, as one consumer uses it. Only the methods that say so may wait for the network.
@@ -29,15 +29,15 @@ pub(crate) trait GroupBackend: Send + Sync {
     fn load_offsets(&self, partitions: &[TopicPartition]) -> Result<()>;
 
     /// Whether the offset of a partition is known, and no unfinished transaction has it. Otherwise
-    /// `waker` is called when it is worth asking again.
+    /// `waker` is called when that may have changed.
     fn poll_stable_offset(&self, partition: &TopicPartition, waker: &Waker) -> Result<bool>;
 
     /// Makes [`GroupBackend::poll_stable_offset`] find out the offset of a partition anew, because
     /// a transaction may have changed it. A coordinator in this process always knows it.
     fn forget_offset(&self, _partition: &TopicPartition) {}
 
-    /// The last known commit for one of the consumer's partitions. `topic_id` is that of the
-    /// present topic.
+    /// The last known commit for one of the consumer's partitions. Commits for an earlier topic
+    /// with another `topic_id` are ignored.
     fn last_commit(&self, partition: &TopicPartition, topic_id: u128) -> Option<Committed>;
 
     /// The offset of [`GroupBackend::last_commit`].
@@ -59,12 +59,12 @@ pub(crate) trait GroupBackend: Send + Sync {
         records: BTreeMap<TopicPartition, LogRecords>,
     ) -> Result<Accepted>;
 
-    /// As [`Group::must_repeat`]. Only a coordinator in this process can say no.
+    /// As [`Group::must_repeat`]. Only a coordinator in this process can return `false`.
     fn must_repeat(&self, _commit: &Commit, _age: Duration) -> bool {
         true
     }
 
-    /// Blocks until all commits that count are durable, and a member that has left is gone.
+    /// Blocks until all applied commits are durable, and a member that has left is removed.
     fn flush(&self) -> Result<()>;
 
     /// As [`Group::has_unstored_commit`].
@@ -154,7 +154,7 @@ impl GroupBackend for OwnGroup {
     ) -> Result<Option<CommittedOffset>> {
         // If this broker only reads, the writer may have committed more.
         self.broker.loaded_groups()?;
-        // A commit succeeds with its decision, and the offsets of the transaction follow.
+        // A transaction's commit returns once it is decided. Its offsets are published later.
         let ensure_published = || {
             let read = |all: &Transactions| all.ensure_settled(self.name(), |it| it == partition);
             self.broker.inner.groups.read_transactions(read)

@@ -31,8 +31,8 @@ use std::sync::Arc;
 pub enum Assignor {
     /// For each topic, every member gets a range of neighbouring partitions.
     ///
-    /// Partitions with the same number go to the same member if their topics have as many
-    /// partitions. The first members get one more of each topic if the numbers are not even.
+    /// Partitions with the same number go to the same member if their topics have the same count of
+    /// partitions. If a topic does not divide evenly, the first members get one partition more.
     #[doc(alias = "RangeAssignor")]
     Range,
     /// The members take turns, over all partitions of all topics.
@@ -56,10 +56,10 @@ type Rule = dyn Fn(&[MemberDescription], &[TopicPartition]) -> Vec<usize> + Send
 impl Assignor {
     /// A rule of your own, under a name that all members must use.
     ///
-    /// The rule gets the members and the partitions that they want, both in order. It returns the
-    /// index of a member for each partition.
-    /// This member must have subscribed to the topic. The rule runs during the poll of any member,
-    /// or on the timer's thread if the group has Kafka clients. So it must not wait for members.
+    /// The rule gets the members and the partitions that they want, both in order. For each
+    /// partition, it returns the index of a member that has subscribed to the topic. The rule runs
+    /// during the poll of any member, or on the timer's thread if the group has Kafka clients. So
+    /// it must not wait for members.
     ///
     /// ```
     /// use annals::{Assignor, Broker, TopicOptions};
@@ -114,8 +114,8 @@ impl Assignor {
     /// one topic follow each other.
     ///
     /// # Errors
-    /// `InvalidInput` if a rule of the user panics, or if it does not return one member for each
-    /// partition that wants it.
+    /// `InvalidInput` if a custom rule panics, or does not give each partition to a member that
+    /// wants it.
     pub(crate) fn assign(
         &self,
         members: &[MemberDescription],
@@ -196,7 +196,7 @@ fn range(members: &[MemberDescription], partitions: &[TopicPartition]) -> Vec<us
 fn round_robin(members: &[MemberDescription], partitions: &[TopicPartition]) -> Vec<usize> {
     let mut owners = Vec::with_capacity(partitions.len());
     for (count, takers) in topics(members, partitions) {
-        // The turns go on behind the member that got the last partition.
+        // Continue with the member after the one that got the last partition.
         let passed = owners
             .last()
             .map_or(0, |last| takers.partition_point(|taker| taker <= last));
@@ -222,12 +222,12 @@ fn sticky(members: &[MemberDescription], partitions: &[TopicPartition]) -> Vec<u
             before[index] = Some(member);
         }
     }
-    let (owners, of) = (vec![0; partitions.len()], vec![Vec::new(); members.len()]);
+    let (owners, partitions_of) = (vec![0; partitions.len()], vec![Vec::new(); members.len()]);
     let mut shares = Shares {
         topic_of,
         takers,
         owners,
-        of,
+        partitions_of,
         before,
     };
     shares.fill();
@@ -245,13 +245,14 @@ struct Shares {
     /// The owner of each partition.
     owners: Vec<usize>,
     /// The partitions of each member.
-    of: Vec<Vec<usize>>,
-    /// The owner that each partition had before, if it still wants it.
+    partitions_of: Vec<Vec<usize>>,
+    /// The previous owner of each partition, if that member still wants the topic.
     before: Vec<Option<usize>>,
 }
 
 impl Shares {
-    /// Leaves each partition with its owner. Gives the others to the members that have the fewest.
+    /// Leaves each partition with its previous owner. Gives each remaining partition to the member
+    /// that has the fewest.
     fn fill(&mut self) {
         let (kept, new): (Vec<_>, Vec<_>) =
             (0..self.owners.len()).partition(|partition| self.before[*partition].is_some());
@@ -260,11 +261,11 @@ impl Shares {
             let least = || {
                 *takers
                     .iter()
-                    .min_by_key(|taker| self.of[**taker].len())
+                    .min_by_key(|taker| self.partitions_of[**taker].len())
                     .expect("each topic is wanted")
             };
             let member = self.before[partition].unwrap_or_else(least);
-            self.of[member].push(partition);
+            self.partitions_of[member].push(partition);
             self.owners[partition] = member;
         }
     }
@@ -274,13 +275,13 @@ impl Shares {
     /// In a chain, a member gives a partition to a second one, which gives another partition to a
     /// third one. This helps if the first and the third want no common topic.
     fn balance(&mut self) {
-        // What a search has reached: members, and behind them topics.
-        let mut seen = vec![false; self.of.len() + self.takers.len()];
+        // What a search has reached: first a flag for each member, then one for each topic.
+        let mut seen = vec![false; self.partitions_of.len() + self.takers.len()];
         // The member with the most partitions gives first. If it can give nothing, the members that
         // its search has reached cannot either, so later searches skip them.
-        while let Some(giver) = (0..self.of.len())
+        while let Some(giver) = (0..self.partitions_of.len())
             .filter(|member| !seen[*member])
-            .max_by_key(|member| self.of[*member].len())
+            .max_by_key(|member| self.partitions_of[*member].len())
         {
             let mut attempt = seen.clone();
             if !self.follow_chain(giver, &mut attempt) {
@@ -293,14 +294,14 @@ impl Shares {
     /// fewer than `giver`. Returns `false` if there is none.
     fn follow_chain(&mut self, giver: usize, seen: &mut [bool]) -> bool {
         seen[giver] = true;
-        // Each member that was reached, with the partition that it would get, and the place of its
+        // Each member that was reached, with the partition that it would get, and the index of its
         // giver in this list.
         let mut reached = vec![(giver, 0, 0)];
         let mut next = 0;
         while let Some(&(member, ..)) = reached.get(next) {
-            for &partition in &self.of[member] {
+            for &partition in &self.partitions_of[member] {
                 let topic = self.topic_of[partition];
-                if std::mem::replace(&mut seen[self.of.len() + topic], true) {
+                if std::mem::replace(&mut seen[self.partitions_of.len() + topic], true) {
                     continue;
                 }
                 let first_new = reached.len();
@@ -309,11 +310,12 @@ impl Shares {
                         reached.push((taker, partition, next));
                     }
                 }
-                let last =
-                    (first_new..reached.len()).min_by_key(|index| self.of[reached[*index].0].len());
-                if let Some(mut index) = last
-                    .filter(|index| self.of[reached[*index].0].len() + 2 <= self.of[giver].len())
-                {
+                let last = (first_new..reached.len())
+                    .min_by_key(|index| self.partitions_of[reached[*index].0].len());
+                if let Some(mut index) = last.filter(|index| {
+                    self.partitions_of[reached[*index].0].len() + 2
+                        <= self.partitions_of[giver].len()
+                }) {
                     while index > 0 {
                         let (taker, partition, from) = reached[index];
                         self.move_to(partition, taker);
@@ -331,11 +333,11 @@ impl Shares {
     /// as they are.
     fn take_back(&mut self) {
         let has_new = |member: usize| {
-            self.of[member]
+            self.partitions_of[member]
                 .iter()
                 .any(|partition| self.before[*partition] != Some(member))
         };
-        let has_new: Vec<_> = (0..self.of.len()).map(has_new).collect();
+        let has_new: Vec<_> = (0..self.partitions_of.len()).map(has_new).collect();
         let mut is_changed = true;
         while std::mem::take(&mut is_changed) {
             for partition in 0..self.owners.len() {
@@ -351,7 +353,7 @@ impl Shares {
                         .is_ok()
                 };
                 let offered = if has_new[before] {
-                    &self.of[before][..]
+                    &self.partitions_of[before][..]
                 } else {
                     &[]
                 };
@@ -359,7 +361,7 @@ impl Shares {
                     .iter()
                     .find(|other| self.before[**other] != Some(before) && is_wanted(other))
                     .copied();
-                if self.of[before].len() < self.of[now].len() {
+                if self.partitions_of[before].len() < self.partitions_of[now].len() {
                     self.move_to(partition, before);
                 } else if let Some(other) = exchange {
                     self.move_to(partition, before);
@@ -373,13 +375,13 @@ impl Shares {
     }
 
     fn move_to(&mut self, partition: usize, member: usize) {
-        let share = &mut self.of[self.owners[partition]];
+        let share = &mut self.partitions_of[self.owners[partition]];
         let index = share
             .iter()
             .position(|other| *other == partition)
             .expect("a partition is in the share of its owner");
         share.swap_remove(index);
-        self.of[member].push(partition);
+        self.partitions_of[member].push(partition);
         self.owners[partition] = member;
     }
 }

@@ -105,7 +105,8 @@ pub struct GroupPartition {
 impl GroupDescription {
     /// Fills in where the partitions end. `logs` has an entry for each of them.
     pub(crate) fn measure_lags(&mut self, mut logs: Vec<Option<Partition>>) {
-        // In a cluster, ask for all ends at once. Without a response, only a replica knows one.
+        // In a cluster, ask for all ends at once. If a leader does not respond, only the ends of
+        // local replicas are known.
         let is_known = Partition::refresh_bounds(logs.iter().flatten(), Freshness::Recent).is_ok();
         for log in &mut logs {
             log.take_if(|log| !is_known && !log.has_files());

@@ -21,8 +21,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::task::Waker;
 use std::time::Duration;
 
-/// In a cluster, an unchanged commit is sent again after this time. It is half of the silence after
-/// which members lose their partitions, so a broker that is cut off confirms no commit wrongly.
+/// In a cluster, an unchanged commit is sent again after this time. The members on an unreachable
+/// broker lose their partitions after twice this time, so that broker never confirms a commit for a
+/// lost partition.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A group that is in use in this process.
@@ -31,7 +32,7 @@ pub(crate) struct Group {
     pub(super) groups: Arc<Groups>,
     /// The members in this process.
     pub(super) inboxes: Mutex<BTreeMap<MemberId, Arc<Inbox>>>,
-    /// An assignment may be due. Only a thread that has the coordinator's lock clears this.
+    /// An assignment may be due. Only a thread that holds the coordinator's lock clears this.
     pub(super) may_be_due: AtomicBool,
     /// Held while the assignor runs, so that members who poll together run it once.
     assignor_turn: Mutex<()>,
@@ -41,7 +42,7 @@ pub(crate) struct Group {
 
 /// What other threads know of a member in this process, and how they reach it.
 pub(super) struct Inbox {
-    /// The next poll has to look at the coordinator. While this is set, the member does not sleep.
+    /// The next poll has to check the coordinator. While this is set, the member does not sleep.
     pub(super) has_news: AtomicBool,
     /// Another member has joined with the same instance id.
     pub(super) is_replaced: AtomicBool,
@@ -50,7 +51,7 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
-    /// Returns the waker, if it has to be called.
+    /// Sets `has_news`. Returns the waker to call, unless the flag was set already.
     pub(super) fn notify(&self) -> Option<Waker> {
         (!self.has_news.swap(true, SeqCst)).then(|| self.waker.clone())
     }
@@ -58,10 +59,10 @@ impl Inbox {
 
 /// A commit that was not refused at once.
 pub(crate) enum Accepted {
-    /// The commit counts. The receipt is done when it is durable. After an error it is not stored
-    /// yet, and the next commit tries that again.
+    /// The commit has taken effect. The receipt is done when it is durable. After an error the
+    /// commit is not stored yet, and the next commit tries again to store it.
     Applied(Result<Receipt<()>>),
-    /// The cluster decides. The commit counts when it has succeeded, and is durable by then.
+    /// The cluster decides. The commit takes effect when it has succeeded, and is durable by then.
     InFlight(Arc<PendingCommit>),
 }
 
@@ -98,7 +99,7 @@ impl Group {
                 }
             }
             Event::AssignmentDue => {
-                // Any of them may run the assignor, and not all of them may poll.
+                // Wake all members: any member can run the assignor, and some may not poll soon.
                 self.may_be_due.store(true, SeqCst);
                 let asleep = inboxes.values().filter(|it| !it.has_news.load(SeqCst));
                 wakers.extend(asleep.map(|inbox| inbox.waker.clone()));
@@ -119,7 +120,7 @@ impl Group {
     }
 
     /// Runs the assignor, and submits its result, if that is still needed. In a cluster each broker
-    /// may do this, and the first result counts.
+    /// may do this, and the first result wins.
     ///
     /// # Errors
     /// `InvalidInput` if the program's assignor has failed.
@@ -149,8 +150,8 @@ impl Group {
             .map(Some)
     }
 
-    /// Runs the assignor of the group. Returns `None` if it is a program's own, and no member in
-    /// this process has it.
+    /// Runs the assignor of the group. Returns `None` if that is a custom assignor which no member
+    /// in this process has.
     fn choose_targets(&self, members: &Members) -> Result<Option<Targets>> {
         let inboxes = self.inboxes.lock();
         let mut assignors = inboxes.values().flat_map(|inbox| &inbox.assignors);
@@ -175,7 +176,7 @@ impl Group {
         Ok(Some(ids.zip(shares).collect()))
     }
 
-    /// Gives a copy of the members the assignment that the next poll will make.
+    /// Applies the assignment that the next poll will make to `members`, which is a copy.
     pub(super) fn preview_assignment(&self, members: &mut Members) {
         // The next poll reports an error of the assignor.
         if members.is_assignment_due()
@@ -222,18 +223,20 @@ impl Group {
         })
     }
 
-    /// Whether a cluster needs to hear again of a commit that has succeeded, `age` after it was sent.
+    /// Whether a commit that succeeded has to be sent to the cluster again, `age` after it was
+    /// sent.
     ///
-    /// It does if the offsets have changed since, or the sender has lost its right to commit, as
-    /// far as this broker knows. It also does now and then, because a commit proves the membership,
-    /// and keeps the offsets of a group without members from expiring.
+    /// That is needed if the offsets have changed since, or the sender has lost its right to
+    /// commit, as far as this broker knows. It is also needed from time to time, because a commit
+    /// proves the membership, and keeps the offsets of a group without members from expiring.
     pub(crate) fn must_repeat(&self, commit: &Commit, age: Duration) -> bool {
         let groups = &self.groups;
         if age >= RENEWAL_INTERVAL.min(groups.offsets_retention / 8) {
             return true;
         }
         let coordinator = groups.coordinator.lock();
-        // The offsets of a deleted topic are removed with it, so a stored offset proves its topic.
+        // The offsets of a deleted topic are removed with it. So if the offset is stored, the topic
+        // exists, and need not be looked up.
         let facts_of = |name: &str| {
             let entry = commit
                 .entries
@@ -247,7 +250,7 @@ impl Group {
         !coordinator.has_already(commit, &facts_of)
     }
 
-    /// Blocks until all commits of the group that count are durable. In a cluster they already are.
+    /// Blocks until all applied commits of the group are durable. In a cluster they already are.
     pub(crate) fn flush(&self) -> Result<()> {
         let coordinator = self.groups.coordinator.lock();
         let offsets = coordinator.offsets().groups.get(&self.name);
@@ -259,7 +262,7 @@ impl Group {
         self.groups.store(keys)?.wait()
     }
 
-    /// Whether a commit of the group counts, but could not be stored.
+    /// Whether a commit of the group is applied, but could not be stored.
     pub(crate) fn has_unstored_commit(&self) -> bool {
         self.groups.log.is_behind(&self.name)
     }
@@ -273,7 +276,7 @@ impl Group {
         effects.deliver();
     }
 
-    /// The last commit for a partition. `topic_id` is that of the present topic.
+    /// The last commit for a partition. Commits for another `topic_id` are ignored.
     pub(crate) fn last_commit(
         &self,
         partition: &TopicPartition,
@@ -308,16 +311,16 @@ impl Done for Assigning {
         let _ = group
             .epoch_in_flight
             .compare_exchange(*epoch, 0, SeqCst, SeqCst);
-        // The assignment may have failed, or the group may have changed meanwhile. A member may
-        // also wait to hear that it gets no partition.
+        // Wake the members in any case. The assignment may have failed, the group may have changed
+        // meanwhile, or a member may be waiting to learn that it gets no partition.
         let mut wakers = Vec::new();
         group.notify(&Event::AssignmentDue, &mut wakers);
         wakers.into_iter().for_each(Waker::wake);
     }
 }
 
-/// A commit that was sent to the cluster. If it fails and the program never hears of that, it
-/// counts in the broker's health.
+/// A commit that was sent to the cluster. If it fails and the program never sees the error, the
+/// error is reported in the broker's health.
 pub(crate) struct PendingCommit {
     result: Promise<()>,
     is_seen: AtomicBool,
@@ -335,7 +338,7 @@ impl PendingCommit {
         })
     }
 
-    /// The outcome, if it is known. Unlike a receipt, this does not count as a report of an error.
+    /// The outcome, if it is known. Unlike a receipt, this does not mark an error as seen.
     pub(crate) fn peek(&self) -> Option<&Result<()>> {
         self.result.get()
     }

@@ -1,8 +1,9 @@
 //! A member of a group that runs in this process.
 //!
-//! The member times its own polls. When the coordinator has news for it, its next poll compares the
-//! coordinator's state with its own, and submits the commands that are missing. So it does not
-//! matter whether an earlier command was lost or late, or whether a snapshot has skipped events.
+//! The member times its own polls. When the coordinator has news for the member, the next poll
+//! compares the coordinator's state with the member's, and submits the commands that are missing.
+//! So it does not matter whether an earlier command was lost or late, or whether a snapshot has
+//! skipped events.
 
 use super::local::{Group, Inbox};
 use super::{Assignor, Effects, Submitted};
@@ -37,14 +38,14 @@ pub(crate) struct MemberOptions {
     pub(crate) waker: Waker,
 }
 
-/// What a member hears when something has changed.
+/// What a poll of the member returns when its partitions may have changed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Assignment {
-    /// The partitions that the member owns, in order.
+    /// The partitions that the member owns, sorted.
     pub(crate) owned: Vec<(TopicPartition, Ownership)>,
-    /// Those of them that it has to release.
+    /// The owned partitions that the member has to release.
     pub(crate) revoked: Vec<TopicPartition>,
-    /// For how long it had not polled, if it was late.
+    /// For how long the member had not polled, if it was late.
     pub(crate) late_by: Option<Duration>,
 }
 
@@ -68,8 +69,7 @@ struct State {
     refusal: Option<Error>,
     /// The coordinator may not have the subscription of `profile`.
     must_subscribe: bool,
-    /// Partitions that the consumer has given up, as long as the coordinator says that it owns
-    /// them.
+    /// Partitions that the consumer has given up, and that the coordinator still lists as owned.
     released: BTreeMap<TopicPartition, Ownership>,
     /// The number of commands that are in flight.
     in_flight: usize,
@@ -82,12 +82,14 @@ struct PollTimer {
     /// When the consumer has last polled, or was woken.
     since: Duration,
     alarm: Alarm,
-    /// For how long the consumer was away when it was last late, until it has heard of that.
+    /// For how long the consumer had not polled when it was last late. Kept until a poll reports
+    /// it.
     late_by: Option<Duration>,
     /// When the consumer came back from being late. `None` if it has waited for records since.
     resumed_at: Option<Duration>,
-    /// The member leaves partitions with other late members for now, so each poll has to check.
-    is_sparing: bool,
+    /// The member was late itself, and does not yet take its partitions from other late members. No
+    /// event tells it when it may, so each poll has to check.
+    defers_takeover: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -154,7 +156,7 @@ impl Member {
                     alarm: Alarm::default(),
                     late_by: None,
                     resumed_at: None,
-                    is_sparing: false,
+                    defers_takeover: false,
                 },
             }),
         });
@@ -190,7 +192,7 @@ impl Member {
             self.repeat_news();
         }
         self.begin_work(timer, now);
-        if !timer.is_sparing
+        if !timer.defers_takeover
             && !self.inbox.has_news.load(SeqCst)
             && !self.group.may_be_due.load(SeqCst)
         {
@@ -212,7 +214,8 @@ impl Member {
                     drop(state);
                     match self.group.assign()? {
                         Some(Submitted::Applied(effects)) => effects.deliver(),
-                        // This saves a poll and a round trip.
+                        // Submit `Take` without waiting for the assignment to be applied. This
+                        // saves a poll and a round trip.
                         Some(Submitted::InFlight) => {
                             self.submit(self.state.lock(), Action::Take(takeover))?;
                         }
@@ -234,7 +237,7 @@ impl Member {
             self.group.may_be_due.store(false, SeqCst);
         }
         let presence = self.find_presence(state, members)?;
-        // The outcome of a command in flight brings the member here again.
+        // Submit nothing while a command is in flight. Its outcome causes another poll.
         let is_idle = state.in_flight == 0;
         let Some((members, presence)) = members.zip(presence) else {
             if is_idle {
@@ -255,14 +258,14 @@ impl Member {
                 return Ok(Step::Assign);
             }
         }
-        if !state.timer.is_sparing && !self.inbox.has_news.load(SeqCst) {
+        if !state.timer.defers_takeover && !self.inbox.has_news.load(SeqCst) {
             return Ok(Step::Return(None));
         }
         let takeover = self.takeover(&state.timer, now);
         let mut view = members.view(&state.id, takeover);
         if presence == Presence::Late {
-            // Its `Resume` is on the way to the leader, and leads to a new assignment. The present
-            // one was made without this member, which would give up its partitions in vain.
+            // The member's `Resume` is in flight, and leads to a new assignment. The present
+            // assignment was made without this member, so giving up partitions would be needless.
             view.revoked.clear();
         }
         state.released.retain(|partition, ownership| {
@@ -276,13 +279,14 @@ impl Member {
         if is_idle && view.can_take {
             return Ok(Step::Submit(Action::Take(takeover)));
         }
-        state.timer.is_sparing = view.waits_for_late && takeover == Takeover::FromSlower;
+        state.timer.defers_takeover = view.waits_for_late && takeover == Takeover::FromSlower;
         view.owned.retain(|it| !state.released.contains_key(&it.0));
         view.revoked.retain(|it| !state.released.contains_key(it));
-        // If the consumer does not release these partitions now, it hears of them again.
+        // If the consumer does not release these partitions now, the next poll returns them again.
         let must_release = !view.revoked.is_empty();
         let had_news = self.inbox.has_news.swap(must_release, SeqCst);
-        // In a cluster, a poll can see a change before its event, which then wakes nobody.
+        // Return revoked partitions even without news. In a cluster, a poll can see a change before
+        // its event arrives, and that event wakes nobody now that `has_news` is set.
         if !had_news && !must_release {
             return Ok(Step::Return(None));
         }
@@ -297,8 +301,8 @@ impl Member {
         })))
     }
 
-    /// Looks for this member in the coordinator. `None` means that it has to join. If the cluster
-    /// has disconnected it, it gets a new id for that.
+    /// Finds this member in the coordinator. `None`: the member has to join. If the cluster has
+    /// disconnected the member, this gives it a new id to join with.
     ///
     /// # Errors
     /// `Fenced` if another member has replaced it.
@@ -321,7 +325,7 @@ impl Member {
             return Err(replaced());
         }
         let presence = presence.filter(|presence| *presence != Presence::Away);
-        // Outcomes that are still to come belong to the old id.
+        // Keep the old id while commands are in flight, because their outcomes belong to that id.
         if state.has_joined && presence.is_none() && state.in_flight == 0 {
             let id = self.group.groups.new_member_id(&state.profile.client_id);
             let mut inboxes = self.group.inboxes.lock();
@@ -405,7 +409,8 @@ impl Member {
         }
         let mut old = std::mem::replace(&mut state.profile.subscription, new.clone());
         if state.in_flight == 0 && !state.must_subscribe {
-            // The coordinator may have guessed the topics of a rule.
+            // Compare with the coordinator's copy. For a subscription by rule, the coordinator may
+            // have added topics that another member has reported.
             let coordinator = self.group.groups.coordinator.lock();
             let members = coordinator.members(&self.group.name);
             if let Some(member) = members.and_then(|members| members.get(&state.id)) {
@@ -469,13 +474,13 @@ impl Member {
         let mut state = self.state.lock();
         let timer = &mut state.timer;
         let must_poll = match timer.activity {
-            // It has become late since its poll, for example during a slow commit.
+            // The member has become late since its poll, for example during a slow commit.
             Activity::Late => true,
             Activity::Left => false,
             Activity::Waiting | Activity::Working => {
                 timer.activity = Activity::Waiting;
-                // Now it has time for the partitions of other late members.
-                timer.resumed_at.take().is_some() && timer.is_sparing
+                // A member that waits has caught up, and may take partitions from all late members.
+                timer.resumed_at.take().is_some() && timer.defers_takeover
             }
         };
         drop(state);
@@ -484,10 +489,10 @@ impl Member {
         }
     }
 
-    /// If `take_waker` finds that the consumer waits, the consumer has to poll in time from now on.
+    /// If `take_waker` returns a waker, the consumer was waiting, and its poll timer starts.
     ///
-    /// Both happen under one lock. Otherwise the consumer could begin to wait in between, and
-    /// become late in its sleep.
+    /// Both steps happen under one lock. Otherwise the consumer could begin to wait in between, and
+    /// become late while it sleeps.
     pub(crate) fn stop_waiting(
         self: &Arc<Self>,
         take_waker: impl FnOnce() -> Option<Waker>,
@@ -504,19 +509,20 @@ impl Member {
     fn begin_work(self: &Arc<Self>, timer: &mut PollTimer, now: Duration) {
         timer.activity = Activity::Working;
         timer.since = now;
-        // The deadline only moves later. An alarm that is already set fires early, and is set again.
+        // The deadline only moves later. An alarm that is already set fires early, and is set
+        // again.
         if timer.alarm.due().is_none() {
-            self.plan(timer);
+            self.set_alarm(timer);
         }
     }
 
     #[cold]
-    fn plan(self: &Arc<Self>, timer: &mut PollTimer) {
+    fn set_alarm(self: &Arc<Self>, timer: &mut PollTimer) {
         let deadline = timer.since.saturating_add(self.poll_interval_max);
         timer.alarm.set(&self.group.groups.timer, deadline, self);
     }
 
-    /// Leaves the group, unless that was done. A static member may return within its session.
+    /// Leaves the group, unless that was done. A static member may return within `session_timeout`.
     pub(crate) fn leave(self: &Arc<Self>) {
         let mut state = self.state.lock();
         if std::mem::replace(&mut state.timer.activity, Activity::Left) == Activity::Left {
@@ -561,10 +567,11 @@ impl Work for Member {
         if !timer.alarm.clear_if_due(self.now()) || timer.activity != Activity::Working {
             return;
         }
-        // Even if the new deadline has passed too, so that members become late in the right order.
+        // If the deadline has moved, set the alarm again, even if the new deadline has passed too.
+        // So members become late in the order of their deadlines.
         let deadline = timer.since.saturating_add(self.poll_interval_max);
         if planned != Some(deadline) {
-            return self.plan(timer);
+            return self.set_alarm(timer);
         }
         timer.activity = Activity::Late;
         let id = state.id.clone();
@@ -598,7 +605,7 @@ impl Done for Outcome {
             [ErrorKind::Unavailable, ErrorKind::OutcomeUnknown].contains(&error.kind())
         });
         match (action, result) {
-            // No poll will come to repeat these.
+            // Retry these commands here, because no poll will come to repeat them.
             (Action::Leave, _) if is_outage => return drop(member.submit(state, Action::Leave)),
             (Action::Late, _) if is_outage && activity == Activity::Late => {
                 return drop(member.submit(state, Action::Late));

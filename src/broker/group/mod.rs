@@ -1,4 +1,4 @@
-//! Consumer groups on one broker: the way of commands to the coordinator, and of its events back.
+//! Consumer groups on one broker: how commands reach the coordinator, and how its events come back.
 //!
 //! The rules are in [`crate::coordinator`]. This module has all that they leave out:
 //!
@@ -67,7 +67,7 @@ pub(crate) trait Topics: Send + Sync {
     /// `None` if there is no such topic, or it cannot be read.
     fn facts(&self, name: &str) -> Option<TopicFacts>;
 
-    /// A set that has the name of each topic, and possibly other names. `None` if it cannot be read.
+    /// The names of all topics, and possibly other names. `None` if they cannot be listed.
     fn possible_names(&self) -> Option<HashSet<String>>;
 
     /// The partition of `__consumer_offsets`, if it exists or `create` is set.
@@ -87,8 +87,8 @@ pub(crate) struct Groups {
     /// In a cluster, this is a part of the catalog's state, and only the catalog changes it.
     coordinator: Arc<Mutex<Coordinator>>,
     log: Arc<OffsetLog>,
-    /// The way to the catalog, and the name of this process there. Both are set before the first
-    /// member joins, or never.
+    /// The sequencer of a cluster, and this process's identity in that cluster. Both are set before
+    /// the first member joins, or never.
     catalog: OnceLock<Box<dyn Sequencer>>,
     host: OnceLock<Host>,
     /// Counts the member ids that were given out.
@@ -130,7 +130,7 @@ impl Effects {
     }
 }
 
-/// What has become of a command that was submitted.
+/// The state of a command after it was submitted.
 enum Submitted {
     Applied(Effects),
     InFlight,
@@ -214,7 +214,7 @@ impl Groups {
     /// Submits a command. All commands of this broker are applied in order.
     ///
     /// `done` is called only if the command goes to a cluster. It creates the receiver of the
-    /// outcome.
+    /// command's outcome.
     fn submit(
         self: &Arc<Self>,
         submission: impl Into<Submission>,
@@ -224,7 +224,8 @@ impl Groups {
     }
 
     /// Submits a command. The receipt is done when this broker has applied it, and when the offsets
-    /// that it has changed are durable. A broker that works alone has to store transactions itself.
+    /// that it has changed are durable. Without a cluster, the caller has to store changed
+    /// transactions itself.
     pub(crate) fn execute(self: &Arc<Self>, submission: impl Into<Submission>) -> Receipt<()> {
         let waiting = OnceCell::<Arc<Waiting>>::new();
         let submitted = self.submit(submission, &|_| waiting.get_or_init(Arc::default).clone());
@@ -238,7 +239,8 @@ impl Groups {
         receipt.unwrap_or_else(|error| Receipt::done(Err(error)))
     }
 
-    /// A receipt that is done when this broker knows all changes that were acknowledged before.
+    /// A receipt that is done when this broker has applied all changes acknowledged before the
+    /// call.
     pub(crate) fn barrier(self: &Arc<Self>) -> Receipt<()> {
         self.execute(Command::Barrier)
     }
@@ -251,8 +253,8 @@ impl Groups {
         self.sequencer().change(self, &mut change)
     }
 
-    /// Passes an event on to the members in this process. The caller has the coordinator's lock, so
-    /// a member that looks at the coordinator has got all events that belong to its state.
+    /// Passes an event on to the members in this process. The caller holds the coordinator's lock,
+    /// so a member never sees a state of the coordinator before the events of that state.
     fn dispatch(self: &Arc<Self>, name: Arc<str>, event: Event, effects: &mut Effects) {
         match event {
             Event::News(_) | Event::Replaced(_) | Event::AssignmentDue => {
@@ -268,7 +270,8 @@ impl Groups {
         }
     }
 
-    /// Returns the commands that expel static members, and schedules the next call.
+    /// Returns the commands that expel static members whose session is over, and sets the alarm for
+    /// the next deadline.
     fn time_sessions(self: &Arc<Self>, coordinator: &Coordinator, now: Duration) -> Vec<Command> {
         let mut sessions = self.sessions.lock();
         let commands = sessions.timers.update(coordinator, now);
@@ -346,7 +349,8 @@ impl Groups {
         }
     }
 
-    /// Looks at the members of a group. `read` must not call the groups or the broker.
+    /// Calls `read` with the members of a group, under the coordinator's lock. `read` must not call
+    /// the groups or the broker.
     pub(crate) fn read_members<T>(
         &self,
         name: &str,
@@ -391,7 +395,7 @@ impl Groups {
             .collect()
     }
 
-    /// The offset that a group has committed. `topic_id` is that of the present topic.
+    /// The offset that a group has committed. Commits for another `topic_id` are ignored.
     pub(crate) fn committed(
         &self,
         group: &Arc<str>,
@@ -503,7 +507,7 @@ impl Groups {
         effects.deliver();
     }
 
-    /// Lets all members look at the coordinator, because a snapshot has replaced it.
+    /// Makes all members check the coordinator again, because a snapshot has replaced its state.
     pub(crate) fn notify_all(self: &Arc<Self>) {
         let mut effects = Effects::default();
         effects.wakers.append(&mut self.transactions.lock().wakers);

@@ -42,13 +42,13 @@ struct State {
 
 /// Finds out whether one member does its [`Duty`] in time.
 struct Timer {
-    /// Tells the member from an earlier one with the same id.
+    /// Distinguishes the member from an earlier one with the same id.
     number: u64,
     /// When the session was last renewed. `None` while the member has no duty.
     heard: Option<Duration>,
     /// The step of a rebalance that the member has to take, and since when.
     step: Option<(u64, Duration)>,
-    /// When the command was submitted that removes the member.
+    /// When the command that removes the member was submitted.
     removed: Option<Duration>,
 }
 
@@ -75,7 +75,7 @@ impl Timer {
 }
 
 impl Groups {
-    /// Looks at all groups and transactions. `read` must not call the groups or the broker.
+    /// Calls `read` under the coordinator's lock. `read` must not call the groups or the broker.
     #[cfg(feature = "kafka")]
     pub(crate) fn read<T>(&self, read: impl FnOnce(&crate::coordinator::Coordinator) -> T) -> T {
         read(&self.coordinator.lock())
@@ -129,8 +129,8 @@ impl Groups {
         }
     }
 
-    /// Lets the timers look at a group that has changed, and adds its waiting requests to `wakers`.
-    /// The caller has the coordinator's lock.
+    /// Schedules a timer update for a group that has changed, and adds its waiting requests to
+    /// `wakers`. The caller holds the coordinator's lock.
     pub(super) fn notify_remote(self: &Arc<Self>, name: &Arc<str>, wakers: &mut Vec<Waker>) {
         let group = self.remote_group(name);
         let mut state = group.state.lock();
@@ -241,7 +241,8 @@ impl Work for RemoteGroup {
                 ..command.into()
             }));
         }
-        // Only a broker with a member of its own may have the program's assignor.
+        // Assign also on a broker that does not coordinate, if it has a member of the group. Only
+        // such a broker can have a custom assignor.
         if epoch.is_some() || groups.find(&self.name).is_some() {
             groups.assign_for_remote(&self.name);
         }

@@ -1,4 +1,4 @@
-//! The two ways of a command to the coordinator: at once, or through the catalog of a cluster.
+//! How a command reaches the coordinator: at once, or through the catalog of a cluster.
 
 use super::{Effects, Groups, LogRecords, Submitted, Topics};
 use crate::Result;
@@ -30,7 +30,7 @@ impl From<Command> for Submission {
     }
 }
 
-/// Changes the coordinator. It gets the facts of the topics, and the present time.
+/// A function that changes the coordinator. It gets the facts of the topics, and the present time.
 pub(super) type Change<'a> = &'a mut dyn FnMut(&mut Coordinator, FactsOf<'_>, Millis);
 
 /// Puts the changes of the coordinator into order.
@@ -43,8 +43,8 @@ pub(super) trait Sequencer: Send + Sync {
         done: &dyn Fn(&Command) -> Arc<dyn Done>,
     ) -> Result<Submitted>;
 
-    /// Makes a change that needs no command, because a catalog makes it by itself on all brokers, or
-    /// can do without it.
+    /// Changes the coordinator without a command. In a cluster this does nothing: the catalog makes
+    /// the same change by itself on all brokers, or does not need it.
     fn change(&self, groups: &Arc<Groups>, change: Change<'_>) -> Effects;
 
     /// Whether another broker can become the coordinator of remote members.
@@ -97,7 +97,7 @@ impl Sequencer for AtOnce {
         );
         match result {
             Ok(()) => Ok(Submitted::Applied(effects)),
-            // Nothing has changed, but the requests that wait for the group were taken off its list.
+            // Nothing has changed. But the wakers of waiting requests were taken, so call them.
             Err(error) => {
                 effects.deliver();
                 Err(error)

@@ -1,7 +1,7 @@
 //! Keeps the coordinator's offsets in the topic `__consumer_offsets`, if the broker works alone.
 //!
-//! A commit counts as soon as the coordinator has applied it. It is stored when the records before
-//! it are durable, so that a power cut never leaves a commit without its records:
+//! A commit takes effect as soon as the coordinator has applied it. It is stored when the records
+//! before it are durable, so that a power cut never leaves a commit without its records:
 //!
 //! ```text
 //!     applied  ->  `unstored`  ->  its records are durable  ->  appended  ->  durable
@@ -27,7 +27,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 use std::time::Duration;
 
-/// After this time, a commit that nobody waits for makes its records durable.
+/// If nobody waits for a commit, its records are synced and the commit is stored after this time.
 const STORE_DELAY: Duration = Duration::from_secs(1);
 
 /// A log, and records in it that may not be durable yet.
@@ -54,11 +54,11 @@ struct State {
     unstored: BTreeMap<Key, Unstored>,
     /// Counts the changes.
     last_change: u64,
-    /// By group without members: when the log was last told that the group is still in use.
+    /// For each group without members: when the log last noted that the group is still in use.
     renewed_at: BTreeMap<Arc<str>, Duration>,
-    /// For commits whose records were not durable.
+    /// Fires to store the commits whose records were not durable.
     store_alarm: Alarm,
-    /// For the group that expires next.
+    /// Fires when the next group expires.
     expiry_alarm: Alarm,
     /// The broker has joined a cluster, whose catalog keeps the offsets.
     is_retired: bool,
@@ -67,9 +67,9 @@ struct State {
 /// What the log says about a group without members.
 #[derive(Clone, Copy)]
 enum GroupRecord {
-    /// It has had no members since this time, in milliseconds.
+    /// The group has had no members since this time, in milliseconds.
     EmptySince(i64),
-    /// Its offsets have expired. A group with a higher number has expired later.
+    /// The group's offsets have expired. A group with a higher number has expired later.
     Expired(u32),
 }
 
@@ -85,9 +85,9 @@ struct Unstored {
     stored_change: u64,
     /// The partition, and the records that have to be durable first.
     records: Option<LogRecords>,
-    /// An earlier commit that was replaced before its records were durable, and its number. If
-    /// commits come faster than the disk syncs, the last commit is never ready. Then this one is
-    /// stored.
+    /// An earlier commit that was replaced before its records were durable, with its change number.
+    /// If commits come faster than the disk syncs, the last commit is never ready. Then this
+    /// earlier commit is stored instead.
     earlier: Option<(u64, Committed, LogRecords)>,
 }
 
@@ -150,8 +150,8 @@ impl OffsetLog {
         }
         let mut state = self.state.lock();
         for name in offsets.groups.keys() {
-            // The next commit writes this again, so that the next process knows for how long the
-            // group has been idle.
+            // The next commit writes the group's record again, so that the next process knows for
+            // how long the group has been idle.
             state.mark((name.clone(), None), None, None);
         }
         coordinator.add_offsets(offsets);
@@ -160,7 +160,8 @@ impl OffsetLog {
     }
 
     fn read(&self, partition: &Partition) -> Result<(Offsets, StateLog)> {
-        // Compaction may remove tombstones meanwhile. It does so once a day.
+        // The read fails if compaction removes tombstones meanwhile. That happens once a day, so
+        // one retry is enough.
         unless(ErrorKind::OutOfRange, self.read_once(partition))?
             .map_or_else(|| self.read_once(partition), Ok)
     }
@@ -169,8 +170,8 @@ impl OffsetLog {
         let clock = &self.upkeep.clock;
         // A record with the timestamp `written` says that a group had been idle for `age`.
         let idle_since = |age: Millis, written: Millis| {
-            // The time of day may have been set while no process ran. So that time counts for a
-            // quarter of the retention at most, and never for weeks.
+            // The system clock may have been changed while no process ran. So the downtime counts
+            // for at most a quarter of the retention, and at most a quarter of a week.
             let closed_max = self.retention.min(Duration::from_secs(7 * 86_400)) / 4;
             let closed = clock.time_since(Timestamp::from_millis(written), closed_max);
             let age = age.max(0).saturating_add(to_millis(closed));
@@ -244,10 +245,10 @@ impl OffsetLog {
         })
     }
 
-    /// The last commit of a group that still holds.
+    /// The last commit of a group that is still valid.
     ///
     /// If the records before an unstored commit were lost, other records may get their offsets. So
-    /// the stored commit counts then.
+    /// this returns the stored commit then.
     pub(super) fn last_commit(
         &self,
         group: &Arc<str>,
@@ -261,7 +262,7 @@ impl OffsetLog {
         }
     }
 
-    /// Notes what an event of the coordinator means for the log. The caller still has the lock of
+    /// Notes what an event of the coordinator means for the log. The caller still holds the lock of
     /// the coordinator, so that changes are noted in order.
     ///
     /// `records` has the records before the offsets of a commit. If this returns a key, the caller
@@ -324,7 +325,7 @@ impl OffsetLog {
         }
     }
 
-    /// Stores the changes that were noted under these keys. The receipt is done when all of it is
+    /// Stores the changes that were noted under these keys. The receipt is done when they are all
     /// durable.
     ///
     /// # Errors
@@ -333,7 +334,7 @@ impl OffsetLog {
         let Some(appended) = self.append()? else {
             return Ok(Receipt::done(Ok(())));
         };
-        // Another thread may have appended these changes since then.
+        // Read the end again, because another thread may have appended these changes meanwhile.
         let log = self.log.lock();
         let appended = log.as_ref().map_or(appended, all_records);
         let mut state = self.state.lock();
@@ -341,7 +342,8 @@ impl OffsetLog {
             .into_iter()
             .filter_map(|key| Some((state.unstored.get(&key)?.change, key)))
             .collect();
-        // What is in the log already does not wait for later commits.
+        // If all changes are in the log already, fix the end now, so as not to wait for later
+        // commits.
         let end = if changes.is_empty() {
             OnceLock::from(appended)
         } else {
@@ -374,7 +376,8 @@ impl OffsetLog {
         Ok(Some(all_records(log)))
     }
 
-    /// The work of [`OffsetLog::append`]. If records of the log are lost, it gets all offsets again.
+    /// The work of [`OffsetLog::append`]. If the log has lost records, all offsets are written
+    /// again.
     fn append_ready(&self, log: &mut StateLog, is_lost: bool) -> Result<()> {
         // A removed offset may be in the log again, if its tombstone is lost.
         let found = if is_lost {
@@ -399,7 +402,8 @@ impl OffsetLog {
                     .map(|(partition, stored)| (Some(partition.clone()), Some(stored.clone())));
                 for (partition, stored) in offsets.chain([(None, None)]) {
                     let key = (name.clone(), partition);
-                    // A later commit may wait for its records. Until then, the stored one counts.
+                    // A later commit may be waiting for its records. Write the stored commit again
+                    // until then.
                     if let Some(stored) = unstored
                         .get(&key)
                         .and_then(|unstored| unstored.stored.as_ref())
@@ -422,7 +426,8 @@ impl OffsetLog {
                     .or_default();
             }
         }
-        // A group comes after its offsets, because a commit says that the group is in use.
+        // The reverse order puts a group's record after its offsets. On replay, a later offset
+        // would reset the time since which the group is idle.
         let ready = state
             .unstored
             .iter()
@@ -458,7 +463,7 @@ impl OffsetLog {
             }
         }
         for (key, change) in ready {
-            // A later change has to be stored, too.
+            // If the key has changed again during the append, it stays unstored.
             if state
                 .unstored
                 .get(&key)
@@ -525,7 +530,7 @@ impl Work for OffsetLog {
         let coordinator = self.coordinator.lock();
         let mut state = self.state.lock();
         state.store_alarm.clear_if_due(now);
-        // A group that has become idle since the last plan expires no sooner than that.
+        // An alarm that is set can stay: a group that has become idle since then expires later.
         if state.expiry_alarm.due().is_none() {
             self.plan_expiry(coordinator.offsets(), &mut state);
         }
@@ -536,8 +541,8 @@ impl Work for OffsetLog {
             .filter_map(|unstored| unstored.records.clone())
             .collect();
         drop(state);
-        // The receipt of a commit reports an error. The next commit tries again to store what
-        // could not be stored now.
+        // Ignore errors here, because the receipt of a commit reports them. The next commit tries
+        // again to store what could not be stored now.
         unsynced
             .iter()
             .for_each(|(partition, records)| drop(partition.wait_durable(records, None)));
@@ -547,12 +552,12 @@ impl Work for OffsetLog {
     }
 }
 
-/// Commits of which some wait for their records.
+/// The receipt of commits, some of which may wait for their records to become durable.
 struct Committing {
     offsets: Arc<OffsetLog>,
-    /// With their numbers. Later changes of the same keys are not waited for.
+    /// The changed keys, with their change numbers. Later changes of these keys are not waited for.
     changes: Vec<(u64, Key)>,
-    /// The log, and where it ended when all of them were in it.
+    /// The log, and its end at the time when all these changes were in it.
     end: OnceLock<LogRecords>,
 }
 
@@ -571,7 +576,8 @@ impl Pending<()> for Committing {
             }
             self.offsets.append()?;
         }
-        // The present end of the log will not do: a reopened log may have lost the changes.
+        // Remember the end, and do not read it anew on each call: a log that is reopened meanwhile
+        // may have lost the changes.
         let (log, end) = self.end.get_or_init(|| {
             self.offsets
                 .log
@@ -626,8 +632,8 @@ impl Unstored {
             .cloned()
     }
 
-    /// An earlier commit whose records are durable, if those of the last one are not, and its
-    /// number.
+    /// The earlier commit and its change number, if its records are durable and those of the last
+    /// commit are not.
     fn durable_earlier(&self) -> Option<(u64, Committed)> {
         let (change, committed, records) = self.earlier.as_ref().filter(|_| !self.is_ready())?;
         are_durable(records).then(|| (*change, committed.clone()))
@@ -661,8 +667,8 @@ fn offset_change(key: &Key, committed: &Committed, now: Timestamp) -> Change {
     }
 }
 
-/// Replaces the content of the log by `offsets`, durably. No [`OffsetLog`] may have loaded it. After
-/// a crash, the log may have only some of them.
+/// Replaces the content of the log by `offsets`, durably. No [`OffsetLog`] may have loaded the log.
+/// After a crash, the log may have only some of the offsets.
 #[cfg(feature = "cluster")]
 pub(crate) fn replace_stored_offsets(
     log: &Partition,
@@ -729,7 +735,7 @@ fn encode_offset(committed: &Committed, now: Timestamp) -> Vec<u8> {
     let mut value = OFFSET_VERSION.to_be_bytes().to_vec();
     value.extend(offset.offset.to_be_bytes());
     value.extend(leader_epoch.map_or(-1, u32::cast_signed).to_be_bytes());
-    // A length in one or two bytes of seven bits, one more than it is.
+    // Kafka's compact string: the length plus one, as a varint of one or two bytes.
     match offset.metadata.len() + 1 {
         len @ ..0x80 => value.push(len as u8),
         len => value.extend([len as u8 | 0x80, (len >> 7) as u8]),
@@ -803,7 +809,7 @@ fn decode(
     Ok(((name, partition), committed, about_group))
 }
 
-/// What is left of a key or a value.
+/// The bytes of a key or a value that are not decoded yet.
 struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {

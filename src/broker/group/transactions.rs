@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Waker;
 
-/// Who has to hear of changes of transactions.
+/// The changes of transactions that are still to be stored, and the consumers that wait for one.
 #[derive(Default)]
 pub(super) struct TransactionWatch {
-    /// The ids that a broker which works alone has to store.
+    /// The transactional ids that have changed. Only a broker that works alone has to store them.
     pub(super) changed: BTreeSet<Arc<str>>,
     /// The consumers that wait for a transaction with offsets of their group.
     pub(super) wakers: Vec<Waker>,
@@ -29,13 +29,13 @@ impl Groups {
 
     /// The transactional ids that have changed since the last call, if the broker works alone.
     pub(crate) fn take_changed_transactions(&self) -> BTreeSet<Arc<str>> {
-        // With this lock, the result has each change that a caller may have seen.
+        // The coordinator's lock ensures that the result has each change that a caller has seen.
         let _coordinator = self.coordinator.lock();
         std::mem::take(&mut self.transactions.lock().changed)
     }
 
-    /// Whether no unfinished transaction has this offset of a group. Otherwise `waker` is called
-    /// when it is worth asking again.
+    /// Whether no unfinished transaction has this offset of a group. Otherwise `waker` is called at
+    /// the next change of a transaction.
     pub(crate) fn poll_stable_offset(
         &self,
         group: &str,
