@@ -1,7 +1,7 @@
 //! The transactional producer: records and offsets that are stored together, or not at all.
 //!
-//! A transaction keeps its records in memory until it is committed or its buffer is full. So a small
-//! one takes the same few syncs for any number of partitions, and aborting it costs nothing.
+//! A transaction keeps its records in memory until it is committed or its buffer is full. So a
+//! small one takes the same few syncs for any number of partitions, and aborting it costs nothing.
 
 use crate::broker::group::LogRecords;
 use crate::broker::partition::{Partition, ROOM_TIMEOUT};
@@ -59,9 +59,10 @@ impl ConsumerOptions {
     /// A stream needs this for [`Transaction::send_acks`]. It then commits nothing by itself, and
     /// delivers no new record while another one awaits its retry.
     ///
-    /// A [`Consumer`] finds its producer by [`Transaction::send_positions`]. If a transaction is
-    /// aborted before that was first called, the consumer goes back only after that call has failed.
-    /// With this option it goes back at once, which a job that ends at an empty poll relies on.
+    /// Without this option, a [`Consumer`] learns of its producer at the first
+    /// [`Transaction::send_positions`]. If a transaction is aborted before that, the consumer goes
+    /// back only after that call has failed. With this option it goes back at once. A job that ends
+    /// at an empty poll relies on that.
     ///
     #[doc = example!(orders)]
     /// let mut producer = broker.transactional_producer("billing").build()?;
@@ -106,7 +107,7 @@ impl TransactionOptions {
         /// How many bytes of records a transaction keeps in memory.
         ///
         /// The default is 8 MiB. A transaction can be larger. It then writes its records to their
-        /// partitions, where readers wait at them until the transaction has ended.
+        /// partitions, where readers stop before these records until the transaction has ended.
         buffer_bytes: usize => buffer_bytes;
 
         /// How the producer chooses the partition of a record.
@@ -122,8 +123,8 @@ impl TransactionOptions {
 
     /// Creates the producer, which replaces any other one with its id.
     ///
-    /// If that one has left a transaction open, it is aborted before this returns. It can be fenced
-    /// even if this call fails, so repeat the call then.
+    /// If the old producer has left a transaction open, that transaction is aborted before this
+    /// returns. The old producer can be fenced even if this call fails, so repeat a failed call.
     ///
     #[doc = example!(broker)]
     /// let mut old = broker.transactional_producer("checkout").build()?;
@@ -180,11 +181,11 @@ pub struct TransactionalProducer {
     producer: ProducerEpoch,
     /// The sequence of the next record in each partition, in this epoch.
     sequences: BTreeMap<PartitionKey, i32>,
-    /// A transaction has reached the coordinator, and was not committed. Nobody knows which of its
-    /// batches were stored, so the sequences have to begin anew.
+    /// A transaction has reached the coordinator, and is not committed. If it is aborted, nobody
+    /// knows which of its batches were stored, so the sequences have to begin anew in a new epoch.
     needs_epoch: bool,
-    /// The thread of [`Transaction::commit_async`] works with a copy of this producer, and returns
-    /// it here.
+    /// The thread of [`Transaction::commit_async`] works with a copy of this producer, and sends
+    /// the copy back through this channel.
     committing: Option<Receiver<Self>>,
     aborts: Arc<Aborts>,
 }
@@ -194,16 +195,17 @@ debug!(TransactionalProducer, |producer| options: producer.options);
 impl TransactionalProducer {
     /// Begins a transaction.
     ///
-    /// This blocks only after a transaction that has failed, or whose
-    /// [commit](Transaction::commit_async) is still under way, or of which a connection had to
-    /// repeat a request.
+    /// This blocks only if the previous transaction has failed, if its
+    /// [commit](Transaction::commit_async) is still under way, or if a connection had to repeat one
+    /// of its requests.
     ///
     /// # Errors
-    /// `Fenced` if another producer has started with the same id. This one is of no use then. After
-    /// a transaction that has failed, also as for [`TransactionOptions::build`].
+    /// `Fenced` if another producer has started with the same id. This producer is of no use then.
+    /// After a transaction that has failed, also as for [`TransactionOptions::build`].
     #[doc(alias = "beginTransaction")]
     pub fn begin(&mut self) -> Result<Transaction<'_>> {
-        // If no transaction begins, the results of the last poll are lost as in an abort.
+        // Create this first. If `begin` fails, dropping it counts as an abort, because the program
+        // loses the results of its last poll.
         let inputs = Inputs::new(&self.aborts);
         if let Some(committing) = self.committing.take() {
             match committing.recv() {
@@ -229,7 +231,7 @@ impl TransactionalProducer {
         Ok(spread)
     }
 
-    /// Gets a new epoch, which aborts what is open.
+    /// Gets a new epoch, which aborts the open transaction.
     fn renew(&mut self) -> Result<()> {
         self.producer = self.options.init(Some(self.producer))?;
         self.sequences.clear();
@@ -274,14 +276,15 @@ impl TransactionalProducer {
 #[must_use = "a transaction is aborted unless `commit` is called"]
 pub struct Transaction<'a> {
     producer: &'a mut TransactionalProducer,
-    /// What has not been written yet.
+    /// The records that are not written yet.
     partitions: BTreeMap<PartitionKey, Unwritten>,
-    /// The same for offsets. Each commit has the records that were read before its offsets.
+    /// The offsets that are not written yet, each commit with the records before its offsets.
     commits: Vec<(Commit, Vec<LogRecords>)>,
     inputs: Inputs,
     buffered_len: usize,
-    /// The bytes of the records that can go to any partition, and a random start among those.
+    /// The bytes of the records so far that can go to any partition.
     keyless_len: usize,
+    /// A random number that chooses the first partition for such records.
     spread: usize,
     /// Writing has failed or positions were refused, so the transaction cannot be committed.
     failure: Option<Error>,
@@ -360,15 +363,15 @@ impl<'a> Transaction<'a> {
     /// poll whose results are in the transaction.
     ///
     /// If a transaction of this producer is aborted, also by a drop or a failed commit, the next
-    /// poll goes back to the first record that is not committed. So a loop can log an error, and go
-    /// on. It must not keep records of earlier polls then, and a transaction that repeats the
-    /// aborted one without a poll is refused. So is a [`seek`](Consumer::seek) or a commit past
-    /// the aborted records: if one of them cannot be handled, leave it out of the next transaction.
-    /// An abort takes back an earlier seek that has left some of its results behind.
+    /// poll goes back to the first record that is not committed. So a loop can log an error and go
+    /// on, but it has to drop the records of earlier polls. A transaction that repeats the aborted
+    /// one without a poll is refused. So is a [`seek`](Consumer::seek) or a commit past the aborted
+    /// records: if a record cannot be handled, leave it out of the next transaction. An abort also
+    /// undoes a seek past records whose results were in the transaction.
     ///
-    /// It is best to [`begin`](TransactionalProducer::begin) before the poll. A program that fails
-    /// by itself between the two causes no abort that could bring the records back. If a poll fails
-    /// while the program has records of earlier ones, that counts as an abort.
+    /// It is best to [`begin`](TransactionalProducer::begin) before the poll. If the program's own
+    /// code fails after a poll and before `begin`, no abort brings the records back. If a poll
+    /// fails while the program holds records of earlier polls, that counts as an abort.
     ///
     /// An abort concerns all consumers of the producer. So loops that run side by side each need a
     /// producer of their own.
@@ -390,10 +393,10 @@ impl<'a> Transaction<'a> {
     #[doc = example!(end)]
     ///
     /// # Errors
-    /// After any error, the transaction cannot be committed. Drop it, and poll each consumer whose
-    /// positions the next one gets.
+    /// After any error, the transaction cannot be committed. Drop it, and poll each consumer again
+    /// before the next transaction gets its positions.
     /// - `Fenced`: the consumer has lost a partition with records that no commit covers, or another
-    ///   one has committed a partition that was assigned by hand.
+    ///   consumer has committed a partition that was assigned by hand.
     /// - `Conflict`: an earlier transaction has failed, and the program may have dropped some of
     ///   the records. They come again with the next poll.
     /// - `InvalidInput`: the consumer has no group, or commits automatically, or its earlier
@@ -408,10 +411,10 @@ impl<'a> Transaction<'a> {
     ///
     /// The stream has to be [`transactional`](ConsumerOptions::transactional). Give each delivery
     /// its outcome first. If the transaction is aborted, all its records come again, so drop the
-    /// deliveries that are left. Those that have failed keep their count of attempts. A delivery that
-    /// an abort drops uses up no attempt, because it may not be the cause. So
-    /// call [`retry`](crate::Delivery::retry) or
-    /// [`reject`](crate::Delivery::reject) on the one that has failed, before you return its error.
+    /// deliveries that are left. Failed records keep their count of attempts. A dropped delivery
+    /// uses up no attempt, because it may not be the cause of the abort. So call
+    /// [`retry`](crate::Delivery::retry) or [`reject`](crate::Delivery::reject) on the delivery
+    /// that has failed, before you return its error.
     ///
     /// An error of the stream outside of a transaction counts as an abort. So a loop that logs
     /// errors and goes on has to begin its transaction first.
@@ -486,9 +489,10 @@ impl<'a> Transaction<'a> {
     /// - `Fenced`: another producer has started with the same id, or the consumer has lost a
     ///   partition.
     /// - `Conflict`: the [timeout](TransactionOptions::timeout) is over, `disk_bytes_max` has
-    ///   deleted some of the records, or the consumer is no member and its group has members.
-    ///   Also if the consumer has returned or put back records after the transaction got its
-    ///   positions, if it has returned records and the transaction lacks its positions, or if a [truncation](Partition::truncate) has removed records of the producer.
+    ///   deleted some of the records, or a [truncation](Partition::truncate) has removed records of
+    ///   the producer. Also if the consumer is not a member and its group has members, if the
+    ///   consumer has returned or put back records after the transaction got its positions, or if
+    ///   it has returned records and the transaction lacks its positions.
     /// - `NotFound`: a topic was deleted.
     /// - `TooLarge`: the transaction has too many partitions or offsets.
     /// - `NoSpace`, `Poisoned`, `Io`, `Closed`: as for [`Partition::append`].
@@ -499,7 +503,7 @@ impl<'a> Transaction<'a> {
         self.ensure_usable()?;
         self.inputs.ensure_complete()?;
         self.write()?;
-        // The consumers must not take a panic for an abort.
+        // If `decide` panics, the transaction may be committed, so it must not count as aborted.
         self.inputs.ending = Ending::Unknown;
         let result = self.decide();
         self.inputs.ending = match &result {
@@ -522,9 +526,10 @@ impl<'a> Transaction<'a> {
             .broker
             .transactions()
             .commit(producer.holder());
-        // Only a refusal of the coordinator has a reason.
+        // Only a refusal by the coordinator has a `Reason`. Any other error leaves the outcome
+        // open.
         ended.map_err(|error| match error.reason() {
-            Some(_) => producer.blame_timeout(error),
+            Some(_) => producer.restate_if_timed_out(error),
             None => error.restate(
                 ErrorKind::OutcomeUnknown,
                 format!("the transaction may be committed or not: {error}"),
@@ -537,9 +542,9 @@ impl<'a> Transaction<'a> {
     /// Like [`commit`](Self::commit), for async code: the work runs in a thread of its own.
     ///
     /// Dropping the receipt does not stop the commit. If the commit fails, the consumers go back as
-    /// after an abort. The records of polls in the meantime come again too, so the next transaction
-    /// with their positions fails with `Conflict`. So does the next transaction with records from
-    /// before the receipt has shown the failure.
+    /// after an abort, and records that were polled in the meantime come again too. So a
+    /// transaction fails with `Conflict` if it has the positions of records that were polled before
+    /// the receipt showed the failure.
     ///
     #[doc = example!(topic)]
     /// let mut producer = broker.transactional_producer("checkout").build()?;
@@ -567,11 +572,12 @@ impl<'a> Transaction<'a> {
         let failure = self.failure.take();
         let is_reported = failure.is_some();
         let failure = failure.or_else(|| self.inputs.ensure_complete().err());
-        // If a call has returned the failure already, the program has heard of it.
+        // If no call has returned a failure, the program learns of one only from the receipt.
         if !is_reported {
             self.inputs.report = Report::Later;
         }
-        // If the commit is known to fail, the consumers hear of that before their next poll.
+        // If the commit is known to fail, keep the inputs here. They are dropped on return, so the
+        // consumers see the abort before their next poll.
         let inputs = match failure {
             None => std::mem::take(&mut self.inputs),
             Some(_) => Inputs::default(),
@@ -592,7 +598,8 @@ impl<'a> Transaction<'a> {
 
     /// Discards all records and offsets, as dropping does.
     ///
-    /// Both block if the transaction has written records, until its partitions know of the abort.
+    /// If the transaction has written records, both aborting and dropping block until its
+    /// partitions know of the abort.
     ///
     /// # Errors
     /// As for [`TransactionalProducer::begin`]. The transaction is aborted all the same, but
@@ -658,9 +665,9 @@ impl<'a> Transaction<'a> {
         }
         let written = self.producer.write(partitions, commits);
         self.failure = written.err().map(|error| match error.kind() {
-            // Nothing of it will count, even if the cluster stores it later.
+            // The transaction will be aborted, even if the cluster stores these records later.
             ErrorKind::OutcomeUnknown => aborted(&error, ErrorKind::Unavailable),
-            _ => self.producer.blame_timeout(error),
+            _ => self.producer.restate_if_timed_out(error),
         });
         self.ensure_usable()
     }
@@ -712,9 +719,9 @@ impl TransactionalProducer {
         receipts.into_iter().try_for_each(|it| it.wait().map(drop))
     }
 
-    /// Turns the refusal of the producer's epoch into a `Conflict`, unless it has a successor.
-    /// Neither a partition nor Kafka's protocol tells a timeout from a successor.
-    fn blame_timeout(&self, error: Error) -> Error {
+    /// Turns an error about an old epoch into a `Conflict`, unless a newer producer has the id.
+    /// Partitions and Kafka's protocol give the same error for a timeout and for a newer producer.
+    fn restate_if_timed_out(&self, error: Error) -> Error {
         let backend = self.options.broker.transactions();
         if error.reason() == Some(Reason::OldProducerEpoch) && !backend.is_replaced(self.holder()) {
             return aborted(&error, ErrorKind::Conflict);
@@ -727,7 +734,7 @@ fn aborted(cause: &Error, kind: ErrorKind) -> Error {
     cause.restate(kind, format!("the transaction is aborted: {cause}"))
 }
 
-/// Opens a partition through `broker`, because only that one will write the markers.
+/// Opens a partition through the producer's `broker`, because only that broker writes the markers.
 fn open(broker: &Broker, topic: &Topic, partition: u32) -> Result<Partition> {
     topic.ensure_not_internal()?;
     let own = broker.known_topic(topic.name())?;
