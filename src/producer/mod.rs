@@ -1,9 +1,9 @@
 //! The producer: finds the partition of each record, and collects records into batches.
 //!
-//! One lock guards the map of partitions, and each open batch has its own, so a slow partition does
-//! not hold up the others. No thread waits for a sync while it holds one of them. The first record
-//! for a partition opens that partition under the map's lock. A small record joins a lingering
-//! batch under both locks, which is faster than releasing the first one.
+//! One lock guards the map of partitions, and each open batch has its own lock, so a slow partition
+//! does not hold up the others. No thread waits for a sync while it holds one of these locks. The
+//! first record for a partition opens that partition under the map's lock. A small record joins a
+//! lingering batch under both locks, which is faster than releasing the map's lock first.
 
 use crate::broker::Broker;
 use crate::broker::partition::{Handover, LingeringBatch, Partition};
@@ -24,7 +24,7 @@ use std::sync::{Arc, Once, Weak};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-/// A record up to this size is copied while other sends of the producer wait.
+/// A record up to this size is copied under the map's lock, while other sends of the producer wait.
 const SMALL_RECORD_LEN: usize = 512;
 
 impl Broker {
@@ -228,8 +228,7 @@ type PartitionRule = dyn Fn(&Topic, &Record<'_>) -> Option<u32> + Send + Sync;
 pub enum Partitioner {
     /// By the key, as Kafka's clients do.
     ///
-    /// Records without a key go to one partition until it has got a batch of them, and then to
-    /// another.
+    /// Records without a key stick to one partition for about one batch, and then go to another.
     #[doc(alias = "murmur2_random")]
     #[default]
     Murmur2,
@@ -293,9 +292,9 @@ impl fmt::Debug for Partitioner {
 ///
 /// The records of one producer for one partition are stored in the order in which they were sent.
 /// Dropping a producer writes its lingering records, but cannot report errors. [`Producer::close`]
-/// does both. If a limit of the broker is reached, the background thread writes them later. So call
-/// `close` before the process ends. Only with [`Maintenance::Manual`] can dropping wait for the
-/// disk.
+/// does both. If a limit of the broker is reached, a drop leaves the records to the background
+/// thread. So call `close` before the process ends. Dropping can wait for the disk only with
+/// [`Maintenance::Manual`].
 ///
 #[doc = example!(topic)]
 /// let producer = broker.producer().build()?;
@@ -316,7 +315,7 @@ struct Inner {
 /// Every partition that this producer has sent to.
 struct Partitions {
     /// The key is the address of the topic's name, which the open batches keep alive. The topic's
-    /// id is no key, because a copy of its directory has the same one.
+    /// id cannot be the key, because a topic in a copied directory has the same id.
     topics: BTreeMap<usize, TopicBatches>,
     count: usize,
     /// The share of `buffer_bytes` that each partition has.
@@ -336,9 +335,9 @@ impl Producer {
     /// Sends a record to a topic. The [`Partitioner`] chooses the partition.
     ///
     /// Without linger, the record is in the log when this returns, unless a limit of the broker is
-    /// reached, such as `disk_bytes_max`. Then it follows when there is room, or the receipt and
-    /// the next `flush` return an error. The receipt says when the record survives a power cut, and
-    /// in a cluster, when it is stored at all.
+    /// reached, such as `disk_bytes_max`. Then the record is written when there is room, or the
+    /// receipt and the next `flush` return an error. The receipt says when the record survives a
+    /// power cut. In a cluster, only the receipt says that the record is stored at all.
     ///
     #[doc = example!(broker)]
     /// let orders = broker.create_topic("orders", TopicOptions::new().partitions(3))?;
@@ -419,7 +418,7 @@ impl Producer {
             partitions,
         } = &*self.inner;
         options.broker.check()?;
-        // Called without a lock, because it may be a user's code.
+        // The partitioner runs without a lock, because it may be the user's code.
         let partition = if partition.is_some() {
             partition
         } else {
@@ -442,7 +441,7 @@ impl Producer {
             None => batches.next_sticky(topic, record, options.batch_bytes, random),
         };
         let (open, share) = match batches.open.get(partition as usize) {
-            Some(Some(open)) if !open.is_over() => {
+            Some(Some(open)) if !open.can_be_forgotten() => {
                 match open.try_push(record, options.batch_bytes.min(*share)) {
                     Some(receipt) => return Ok(receipt),
                     None => (open.clone(), *share),
@@ -494,7 +493,7 @@ impl Producer {
                 .rev()
                 .map(|(open, (last_batch, reports))| {
                     let (mut state, records) = (open.state.lock(), open.log.all_appended());
-                    if open.note_cut(&mut state) {
+                    if open.note_truncation(&mut state) {
                         state.truncations = records.truncations;
                     }
                     drop(state);
@@ -553,7 +552,7 @@ impl Partitions {
     ) -> Result<(Arc<OpenBatch>, usize)> {
         if self.count.is_power_of_two() {
             // Drop the entries of deleted topics from time to time, or they would stay for ever.
-            self.forget(&|open| open.is_over());
+            self.forget(&|open| open.can_be_forgotten());
         }
         let log = topic.open_partition(partition)?;
         let state = Mutex::new(State {
@@ -582,13 +581,13 @@ impl Partitions {
             .flat_map(|batches| batches.open.iter().flatten())
     }
 
-    fn forget(&mut self, is_over: &dyn Fn(&Arc<OpenBatch>) -> bool) {
+    fn forget(&mut self, should_forget: &dyn Fn(&Arc<OpenBatch>) -> bool) {
         for slot in self
             .topics
             .values_mut()
             .flat_map(|batches| &mut batches.open)
         {
-            self.count -= usize::from(slot.take_if(|open| is_over(open)).is_some());
+            self.count -= usize::from(slot.take_if(|open| should_forget(open)).is_some());
         }
         self.topics
             .retain(|_, batches| batches.open.iter().any(Option::is_some));
@@ -596,7 +595,7 @@ impl Partitions {
 }
 
 impl TopicBatches {
-    /// The partition of a record that can go to any.
+    /// The partition for a record that can go to any partition.
     #[inline(always)]
     fn next_sticky(
         &mut self,
@@ -721,13 +720,14 @@ struct State {
     sent: Option<Arc<SentBatch>>,
     /// Set together with `sent`.
     lingering: Option<LingeringBatch>,
-    /// Appends whichever batch is open at its time.
+    /// Appends whichever batch is open when the alarm fires.
     linger: Alarm,
     /// The last batch that was sent to the leader, until its outcome is known.
     in_flight: Option<Arc<SentBatch>>,
-    /// The partition's count of truncations as of the last report. A flush reports later ones.
+    /// The partition's count of truncations at the last report. A flush reports later truncations.
     truncations: u64,
-    /// Until `flush` has reported it, no later record may overtake those that failed.
+    /// Until `flush` has reported this error, later records are refused, so that they cannot
+    /// overtake the failed records.
     error: FlushError,
 }
 
@@ -756,7 +756,7 @@ struct SentBatch {
     open: Arc<OpenBatch>,
     /// Where the batch was stored, once it is in the log.
     result: Promise<Appended>,
-    /// Hands the batch to the background thread if it has to wait for the disk.
+    /// Hands the batch to the background thread only once, if the batch has to wait for the disk.
     schedule: Once,
 }
 
@@ -787,7 +787,7 @@ impl OpenBatch {
     /// Notes an error for the next flush if the partition was truncated and no other error is
     /// pending. Returns whether it has noted one.
     #[cold]
-    fn note_cut(&self, state: &mut State) -> bool {
+    fn note_truncation(&self, state: &mut State) -> bool {
         let error = self
             .log
             .cut_since(state.truncations)
@@ -799,7 +799,7 @@ impl OpenBatch {
 
     /// Whether the partition was closed or deleted, and all errors were reported.
     #[inline(always)]
-    fn is_over(&self) -> bool {
+    fn can_be_forgotten(&self) -> bool {
         self.log.is_closed() && self.has_reported_all()
     }
 
@@ -812,7 +812,7 @@ impl OpenBatch {
         let Some(mut state) = self.state.try_lock() else {
             return false;
         };
-        !self.note_cut(&mut state) && is_idle(&state)
+        !self.note_truncation(&mut state) && is_idle(&state)
     }
 
     /// Adds a small record to a lingering batch, if it fits and no error is pending. This never
@@ -849,7 +849,7 @@ impl OpenBatch {
         let batch_bytes = self.options.batch_bytes.min(share);
         let (record_len, len_max) = (record.framed_len_max(), self.log.batch_bytes_max());
         let lingers = !self.options.linger.is_zero() && record_len < batch_bytes.min(len_max);
-        // Check a doubtful record by itself, so that it cannot make a whole batch fail. In a
+        // Check a record that may be invalid now, so that it cannot make a whole batch fail. In a
         // cluster, that failure would also stop all later records.
         if record.key.is_none() && self.log.needs_keys() || record_len > len_max {
             self.log.check_record(record)?;
@@ -894,7 +894,7 @@ impl OpenBatch {
             .sent
             .clone()
             .unwrap_or_else(|| self.begin(&mut state, lingers));
-        // Once the timer is closed, it appends nothing any more.
+        // Append now if the batch is full or should not linger. A closed timer would never do it.
         if state.batch.framed_len() >= batch_bytes || timer.is_closed() || !lingers && number == 0 {
             self.append_soon(state);
         }
@@ -915,8 +915,8 @@ impl OpenBatch {
         state.sent.insert(Arc::new(sent)).clone()
     }
 
-    /// Appends the open batch. If it would have to wait for the disk, the background thread does
-    /// that, and this returns the batch.
+    /// Appends the open batch. If that would have to wait for the disk, this leaves it to the
+    /// background thread, and returns the batch.
     fn append_soon(&self, state: MutexGuard<'_, State>) -> Option<Arc<SentBatch>> {
         let sent = state.sent.clone()?;
         if self.try_append(state) {
@@ -926,7 +926,7 @@ impl OpenBatch {
         sent.schedule
             .call_once(|| upkeep.add(Duration::ZERO, Arc::downgrade(&sent)));
         if upkeep.is_closed() || upkeep.maintenance == Maintenance::Manual {
-            // There is no thread that would do it.
+            // No background thread will append the batch.
             self.append();
         }
         Some(sent)
