@@ -1,9 +1,9 @@
 //! Sends batches to their leaders, as an idempotent producer.
 //!
-//! Each partition has a [`Queue`]. While it has batches, its [`Transfer`] belongs to the lane of
-//! its leader, which keeps up to five requests in flight. A batch keeps its sequence until it has an
-//! outcome, so the leader stores it once however often it is sent. After an error, the transfer
-//! waits for its other responses, and then begins again at its first batch.
+//! Each partition has a [`Queue`]. While the queue has batches, a [`Transfer`] sends them on the
+//! lane of the partition's leader, with up to five requests in flight. A batch keeps its sequence
+//! number across retries, so the leader stores it only once. After an error, the transfer waits for
+//! its remaining responses, and then retries from its first batch.
 
 use crate::broker::replication::Done;
 use crate::coordinator::ProducerEpoch;
@@ -30,21 +30,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant, SystemTime};
 
-/// The most requests in flight to one leader. A partition recognizes its last five batches.
+/// The most requests in flight to one leader. A partition detects duplicates only among the last
+/// five batches of a producer.
 const IN_FLIGHT_MAX: usize = 5;
 /// A request takes no further batch when it has this many bytes.
 const REQUEST_BYTES: usize = 1 << 20;
-/// The most bytes of small batches that are sent as one.
+/// The size limit for merging small batches into one batch.
 const MERGED_BYTES_MAX: usize = 256 << 10;
 /// Senders block while the queues have this many bytes.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
 /// About what a queued batch takes in memory besides its bytes.
 const ENTRY_BYTES: usize = 256;
-/// How long a partition is trusted to remember a producer whose batch it has stored.
-const MEMORY_OF_LEADERS: Duration = Duration::from_secs(60);
-/// A batch that may be stored is not sent again after this time, because partitions forget a
-/// producer after a day. The client's timeout does not ensure that: it stands still while the
-/// machine is suspended.
+/// How long after a stored batch the client assumes that the partition still knows the producer.
+const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(60);
+/// A batch that may already be stored is not retried after this time. Partitions forget a producer
+/// after a day, and would then store a duplicate. The client's timeout is not enough, because its
+/// clock stops while the machine is suspended.
 const RETRY_AGE_MAX: Duration = Duration::from_secs(12 * 3600);
 
 /// The queues of all partitions.
@@ -68,9 +69,9 @@ pub(super) struct Queue {
 
 struct QueueState {
     waiting: VecDeque<Submitted>,
-    /// `None` while a transfer has it.
+    /// The sequence numbers between two transfers. `None` while a transfer is running.
     idle: Option<Numbering>,
-    /// Set while failed batches are being reported, so that no new one can overtake them.
+    /// Set while failed batches are being reported, so that no new batch can overtake them.
     refusal: Option<Error>,
 }
 
@@ -80,11 +81,11 @@ struct Submitted {
     recipient: Recipient,
 }
 
-/// Hears of the outcome of some records in a batch.
+/// A caller that waits for the outcome of its records. A merged batch has several recipients.
 struct Recipient {
     done: Arc<dyn Done>,
     record_count: u64,
-    /// What counts in `queued_bytes`.
+    /// The bytes that this entry adds to `queued_bytes`.
     len: usize,
 }
 
@@ -95,8 +96,9 @@ struct Numbering {
     next: Option<BatchProducer>,
     /// The producer of the last batch that was stored, and when that was.
     ///
-    /// A partition takes any sequence from a producer that it does not know. So the batches of any
-    /// other producer are sent one at a time, or a later one could overtake one that was refused.
+    /// A partition accepts any sequence from a producer that it does not know. So the batches of an
+    /// unconfirmed producer are sent one at a time. Otherwise a later batch could overtake a batch
+    /// that was refused.
     confirmed: Option<(ProducerEpoch, Instant)>,
 }
 
@@ -105,9 +107,9 @@ struct Transfer {
     queue: Arc<Queue>,
     numbering: Numbering,
     batches: VecDeque<Outgoing>,
-    /// The number of responses that are due. Without a failure, they are for the first batches.
+    /// The number of batches in flight. Without a `failure`, they are the first of `batches`.
     in_flight: usize,
-    /// Why the first batch has failed. Nothing is sent, and no other batch gets its outcome.
+    /// Why the first batch has failed. While this is set, nothing is sent and no batch completes.
     failure: Option<Error>,
     /// After a failure: the index of the batch for which the next response is due.
     next_response: usize,
@@ -119,14 +121,14 @@ struct Outgoing {
     recipients: Vec<Recipient>,
     /// The batch has a producer and a sequence.
     is_numbered: bool,
-    /// An attempt has ended without a refusal.
+    /// An attempt was not clearly refused, so the leader may have stored the batch.
     may_be_stored: bool,
-    /// The time of day before the first attempt.
+    /// The wall-clock time before the first attempt.
     taken_at: SystemTime,
 }
 
 impl Outgoing {
-    /// Whether the partition may have stored this batch and forgotten it, at the time of day `now`.
+    /// Whether a retry at `now` could store a duplicate. See [`RETRY_AGE_MAX`].
     fn is_too_old(&self, now: SystemTime) -> bool {
         let age = now.duration_since(self.taken_at).unwrap_or_default();
         self.may_be_stored && age >= RETRY_AGE_MAX
@@ -174,7 +176,7 @@ impl Appends {
         })
     }
 
-    /// Queues a batch. Without one, `done` only waits for the batches before it.
+    /// Queues a batch. `None` is a flush: `done` is called when the earlier batches have completed.
     ///
     /// This never calls `done` itself, because the caller may hold a lock that `done` needs.
     pub(super) fn submit(
@@ -240,7 +242,7 @@ impl Appends {
         probe().or_else(wait).is_some()
     }
 
-    /// Notes the producer id that a transactional id has got.
+    /// Remembers which transactional id a producer id belongs to.
     pub(super) fn register_transactional_id(&self, id: &Arc<str>, producer_id: i64) {
         self.transactional_ids
             .lock()
@@ -266,7 +268,8 @@ impl Appends {
         })
     }
 
-    /// Gives a transfer to the lane of `leader`. After an error, all of its batches fail.
+    /// Gives a transfer to the lane of `leader`. If `leader` is an error, or the lane cannot take
+    /// the transfer, all of its batches fail.
     fn dispatch(self: &Arc<Self>, transfer: Transfer, leader: Result<i32>) {
         let (mut transfer, error) = match leader {
             Ok(node) => match self.try_dispatch(node, transfer) {
@@ -284,8 +287,8 @@ impl Appends {
         }
     }
 
-    /// Fails all batches of the producers that `is_affected` accepts. It gets the producer of a
-    /// transaction, and otherwise `None`.
+    /// Fails all batches for which `is_affected` returns `true`. Its argument is the producer of a
+    /// transactional batch, and `None` for any other batch.
     fn fail(
         &self,
         transfer: &mut Transfer,
@@ -322,7 +325,8 @@ impl Appends {
             }
         }
         if is_affected(None) {
-            // The new epoch also fences a batch that is still on its way.
+            // The next batch begins a new epoch, which also fences a failed batch that is still in
+            // flight.
             transfer.numbering.next = None;
             state.refusal = Some(error.clone());
         }
@@ -429,7 +433,8 @@ impl Transfer {
             let producer = match self.numbering.next.map_or_else(|| appends.new_epoch(), Ok) {
                 Ok(producer) => producer,
                 Err(error) => {
-                    // If responses are due, the error shows again when this is the first batch.
+                    // With batches in flight, ignore the error. `new_epoch` is called again when
+                    // this batch is the first.
                     self.failure = (self.in_flight == 0).then_some(error);
                     return None;
                 }
@@ -444,15 +449,15 @@ impl Transfer {
             });
         }
         let is_confirmed = self.numbering.confirmed.is_some_and(|(producer, time)| {
-            producer_of(&outgoing.batch) == Some(producer) && time.elapsed() < MEMORY_OF_LEADERS
+            producer_of(&outgoing.batch) == Some(producer) && time.elapsed() < CONFIRMATION_AGE_MAX
         });
         (self.in_flight == 0 || is_confirmed).then_some(&outgoing.batch)
     }
 
     /// Moves the next batch out of the queue, together with the small ones that follow it.
     ///
-    /// A producer without linger makes a batch of each record. If those were sent as they are, a
-    /// partition would store only five records for each round trip.
+    /// A producer without linger makes a batch of each record. Without merging, a partition would
+    /// store only five records for each round trip.
     fn take_waiting(&mut self, appends: &Appends) {
         let topic = appends.topics.get(&self.queue.address.partition.topic);
         let topic_limit = topic.map_or(0, |it| it.options().batch_bytes_max as usize);
@@ -519,19 +524,21 @@ impl Transfer {
         }
     }
 
-    /// Acts on the failure of the first batch, when no response is due. Returns whether to retry.
+    /// Handles the failure of the first batch, once nothing is in flight. Returns whether to retry.
     fn recover(&mut self, appends: &Appends, error: Error) -> bool {
         // The next leader may not know the producer.
         self.numbering.confirmed = None;
         let first = self.batches.front();
         let transaction = first.and_then(|it| transaction_of(&it.batch));
-        // A leader that has forgotten the producer takes any sequence. So a later batch can overtake
-        // one that was refused, which is then out of order. A new number would repeat the later one.
+        // A leader that has forgotten the producer accepts any sequence. So it may have stored a
+        // later batch after refusing the first, which is then out of order. With new sequence
+        // numbers, the later batch would be stored twice.
         let may_be_overtaken = self.batches.iter().skip(1).any(|it| it.may_be_stored);
         let is_out_of_order = error.reason() == Some(Reason::OutOfOrderSequence);
         if is_out_of_order && transaction.is_none() && !may_be_overtaken {
             // The leader has lost batches that it had acknowledged, or has forgotten the producer.
-            // It has stored none of these, so they can get new numbers.
+            // It has stored none of the pending batches, so they can get a new epoch and new
+            // sequences.
             self.numbering.next = None;
             for outgoing in &mut self.batches {
                 outgoing.is_numbered = outgoing.batch.batch().is_transactional();
@@ -567,7 +574,7 @@ fn transaction_of(batch: &SealedBatch) -> Option<ProducerEpoch> {
     producer_of(batch).filter(|_| batch.batch().is_transactional())
 }
 
-/// One batch with the records of all.
+/// Merges the records of `batches` into one batch.
 fn merge(mut batches: Vec<SealedBatch>, address: &Address) -> Option<SealedBatch> {
     if batches.len() < 2 {
         return batches.pop();
@@ -591,12 +598,12 @@ fn merge(mut batches: Vec<SealedBatch>, address: &Address) -> Option<SealedBatch
 struct Lane<'a> {
     appends: &'a Arc<Appends>,
     node: i32,
-    /// It is kept only while there are transfers.
+    /// Goes back to the pool when the lane has no transfers.
     connection: Option<Connection>,
-    /// By a number that grows, so that a request can name them.
+    /// By a serial number, with which `requests` refers to them.
     transfers: BTreeMap<u64, Transfer>,
     last_number: u64,
-    /// The next request begins with this transfer, so that all get their turn.
+    /// The next request begins with this transfer, so that no partition starves.
     turn: u64,
     /// The transfers of each request in flight, the oldest request first.
     requests: VecDeque<Vec<u64>>,
@@ -626,7 +633,7 @@ impl<'a> Lane<'a> {
                 self.hand_over();
             }
             if let Some(connection) = self.connection.take() {
-                self.appends.topics.network.keep(connection);
+                self.appends.topics.network.return_to_pool(connection);
             }
         }
     }
@@ -721,7 +728,7 @@ impl<'a> Lane<'a> {
         Ok(())
     }
 
-    /// Lets all transfers fail, because the connection has.
+    /// Drops the failed connection, and marks all transfers as failed.
     fn disconnect(&mut self, error: &Error) {
         self.connection = None;
         for number in self.requests.drain(..).flatten() {
@@ -736,7 +743,7 @@ impl<'a> Lane<'a> {
         }
     }
 
-    /// Ends the transfers that are done, and hands those that have failed to the lane that retries.
+    /// Ends the transfers that are done, and passes failed transfers to the retry lane.
     fn hand_over(&mut self) {
         let settled = self.transfers.iter().filter(|(_, it)| it.in_flight == 0);
         for number in settled.map(|(number, _)| *number).collect::<Vec<_>>() {

@@ -1,5 +1,5 @@
-//! The brokers as the handles see them: the [`Backend`] of topics and groups, and the [`Route`] of
-//! each partition.
+//! Implements [`Backend`] for topics and groups, and [`Route`] for each partition, by requests to
+//! remote brokers.
 
 use crate::broker::group::GroupDescription;
 use crate::broker::partition::{AtEnd, Condition, Partition, Route};
@@ -75,7 +75,7 @@ impl Client {
 impl Work for Client {
     fn run(self: Arc<Self>) {
         if !self.network().is_closed() {
-            // After a failure, the topics stay as they were until the next time.
+            // After a failure, the cached metadata stays until the next refresh.
             let _ = self.topics.refresh_all();
             self.upkeep.add(REFRESH_INTERVAL, Arc::downgrade(&self));
         }
@@ -140,7 +140,7 @@ impl Backend for Client {
 
     fn open_group(&self, broker: &Broker, name: &str) -> Result<Arc<dyn GroupBackend>> {
         broker.check()?;
-        // It wakes a consumer when an automatic commit is due.
+        // The timer wakes a consumer when an automatic commit is due.
         broker.timer().start()?;
         self.groups.open(name, broker.monitor())
     }
@@ -171,7 +171,7 @@ impl Backend for Client {
         if self.network().is_closed() {
             return;
         }
-        // The calls that need a response report an outage.
+        // Ignore errors. The next call that needs the brokers reports an outage.
         let _ = self.topics.refresh_all();
         for receipt in self.groups.begin_all(Worker::catch_up) {
             let _ = receipt.wait();
@@ -209,7 +209,7 @@ impl Backend for Client {
         Ok(())
     }
 
-    /// What is queued still gets one attempt, if the process lives that long.
+    /// Queued batches and commits still get one attempt, unless the process exits first.
     fn leave(&self) {
         self.network().close();
         self.appends.close();
@@ -226,7 +226,7 @@ fn serves_nobody() -> Error {
     )
 }
 
-/// The way from one partition to its leader.
+/// Sends the appends and reads of one partition to its leader.
 struct LeaderRoute {
     queue: Arc<Queue>,
     topics: Arc<Topics>,
@@ -290,12 +290,14 @@ impl Route for LeaderRoute {
         true
     }
 
-    /// A read ends by itself before this, with an error that has the cause.
+    /// Longer than the client's timeout, so that a read fails first with its own error, which names
+    /// the cause.
     fn timeout(&self) -> Duration {
         2 * self.topics.network.options.timeout
     }
 
-    /// No replica has offsets that are nearly right. So a short wait could return offset 0.
+    /// A client has no local replica whose offsets it could fall back on. After a shorter wait, the
+    /// caller could get offset 0.
     fn refresh_timeout(&self) -> Duration {
         self.timeout()
     }

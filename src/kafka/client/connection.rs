@@ -23,9 +23,9 @@ const FIELDS_LEN_MAX: usize = 16 << 20;
 pub(super) enum Effect {
     /// The request changes nothing.
     None,
-    /// The second one does no harm.
+    /// The duplicate does no harm.
     Repeatable,
-    /// The second one fails, or changes something else.
+    /// The duplicate fails, or makes a second change.
     Once,
 }
 
@@ -83,15 +83,16 @@ apis! {
 
 /// A socket whose reads and writes fail after a deadline.
 ///
-/// The timeouts of the system only limit silence, so a broker could send one byte after the other
-/// for ever. This lies below TLS, which reads until it has a whole record.
+/// The socket timeouts of the operating system restart with each byte, so a broker that sends very
+/// slowly could block a call for ever. The deadline is checked below TLS, because TLS keeps reading
+/// until it has a whole record.
 struct Socket {
     tcp: TcpStream,
     deadline: Instant,
 }
 
 impl Socket {
-    fn in_time(&self) -> io::Result<&TcpStream> {
+    fn before_deadline(&self) -> io::Result<&TcpStream> {
         if Instant::now() > self.deadline {
             return Err(io::ErrorKind::TimedOut.into());
         }
@@ -101,17 +102,17 @@ impl Socket {
 
 impl Read for Socket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.in_time()?.read(buffer)
+        self.before_deadline()?.read(buffer)
     }
 }
 
 impl Write for Socket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.in_time()?.write(bytes)
+        self.before_deadline()?.write(bytes)
     }
 
     fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
-        self.in_time()?.write_vectored(parts)
+        self.before_deadline()?.write_vectored(parts)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -248,7 +249,7 @@ impl Connection {
         written.map_err(|error| self.failure::<R>(error))
     }
 
-    /// Waits for the response to the oldest request that has none.
+    /// Waits for the response to the oldest request in flight.
     pub(super) fn receive<R: Api>(&mut self) -> Result<R::Response> {
         self.received = self.received.wrapping_add(1);
         self.stream.socket().deadline = Instant::now() + self.timeout;

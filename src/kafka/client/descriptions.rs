@@ -31,7 +31,8 @@ pub(super) fn names(network: &Network) -> Result<Vec<String>> {
     })
 }
 
-/// Asks each broker for the names of what it coordinates, and returns all of them in sorted order.
+/// Sends `request` to each broker, to list the groups or transactional ids that it coordinates.
+/// Returns all names in sorted order.
 pub(super) fn list_at_coordinators<R: Api>(
     network: &Network,
     request: &R,
@@ -59,8 +60,10 @@ pub(super) fn list_at_coordinators<R: Api>(
     })
 }
 
-/// The broker that coordinates all groups, as in annals, whose metadata also lists brokers that are
-/// down. `None` for Kafka, which spreads the groups over the leaders of its topic of offsets.
+/// The broker that coordinates all groups in a cluster of annals. The metadata of annals also lists
+/// brokers that are down, so a listing must not depend on the other brokers.
+///
+/// `None` for Apache Kafka, which spreads the groups over the leaders of its offsets topic.
 fn only_coordinator(network: &Network) -> Result<Option<i32>> {
     let topics = network
         .metadata(Target::Any, Some(&[OFFSETS_TOPIC.into()]))?
@@ -81,7 +84,7 @@ pub(super) fn delete(network: &Network, name: &str) -> Result<()> {
     let request = message!(DeleteGroupsRequest {
         groups_names: vec![name.into()]
     });
-    let deleted = network.ask(Target::Group(name), &request, |response| {
+    let deleted = network.call_with_retries(Target::Group(name), &request, |response| {
         check(only(response.results)?.error_code)
     });
     deleted.map_err(|error| error.at(format_args!("group {name}")))
@@ -142,15 +145,16 @@ pub(super) fn describe(topics: &Topics, name: &str) -> Result<GroupDescription> 
 }
 
 /// # Errors
-/// `NotFound` also if the group is classic.
+/// `NotFound` if the group does not exist, or uses the classic protocol.
 fn add_members(network: &Network, group: &mut GroupDescription) -> Result<()> {
     let request = message!(ConsumerGroupDescribeRequest {
         group_ids: vec![(*group.name).into()]
     });
-    let described = network.ask(Target::Group(&group.name), &request, |response| {
-        let described = only(response.groups)?;
-        check_with(described.error_code, &described.error_message).map(|()| described)
-    })?;
+    let described =
+        network.call_with_retries(Target::Group(&group.name), &request, |response| {
+            let described = only(response.groups)?;
+            check_with(described.error_code, &described.error_message).map(|()| described)
+        })?;
     group.state = to_state(&described.group_state);
     group.assignor = match &*described.assignor_name {
         "uniform" => Assignor::CooperativeSticky.name().into(),
@@ -173,10 +177,11 @@ fn add_classic_members(network: &Network, group: &mut GroupDescription) -> Resul
     let request = message!(DescribeGroupsRequest {
         groups: vec![(*group.name).into()]
     });
-    let described = network.ask(Target::Group(&group.name), &request, |response| {
-        let described = only(response.groups)?;
-        check(described.error_code).map(|()| described)
-    })?;
+    let described =
+        network.call_with_retries(Target::Group(&group.name), &request, |response| {
+            let described = only(response.groups)?;
+            check(described.error_code).map(|()| described)
+        })?;
     group.state = to_state(&described.group_state);
     group.assignor = (*described.protocol_data).into();
     for member in described.members {
@@ -192,8 +197,9 @@ fn add_classic_members(network: &Network, group: &mut GroupDescription) -> Resul
             let subscription =
                 decode_embedded::<ConsumerProtocolSubscription>(member.member_metadata);
             description.topics = to_names(&subscription.unwrap_or_default().topics);
-            let share = decode_embedded::<ConsumerProtocolAssignment>(member.member_assignment);
-            let topics = share.iter().flat_map(|it| &it.assigned_partitions);
+            let assignment =
+                decode_embedded::<ConsumerProtocolAssignment>(member.member_assignment);
+            let topics = assignment.iter().flat_map(|it| &it.assigned_partitions);
             description.partitions = to_partitions(topics.map(|it| (&it.topic, &it.partitions)));
         }
         group.members.push(description);
@@ -219,7 +225,7 @@ fn to_partitions<'a>(
     let mut partitions = Vec::new();
     for (topic, numbers) in topics {
         let numbers = numbers.iter().filter_map(|it| u32::try_from(*it).ok());
-        // One copy of the name, because a response can have a long one with many numbers.
+        // Share one copy of the name, because a response can have a long name with many partitions.
         let topic = Arc::<str>::from(&**topic);
         partitions.extend(numbers.map(|partition| TopicPartition {
             topic: topic.clone(),

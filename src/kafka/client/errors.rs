@@ -1,7 +1,7 @@
 //! Turns Kafka's error codes into the errors of this crate.
 //!
-//! Two kinds say that another attempt may succeed: `Unavailable` if the broker has changed nothing,
-//! and `OutcomeUnknown` if it may have.
+//! Two error kinds mean that a retry may succeed: `Unavailable` if the broker has changed nothing,
+//! and `OutcomeUnknown` if it may have changed something.
 
 use crate::error::Reason;
 use crate::kafka::protocol::codes::*;
@@ -45,7 +45,8 @@ kinds! {
         | NOT_CONTROLLER | CONCURRENT_TRANSACTIONS | OPERATION_NOT_ATTEMPTED | FENCED_LEADER_EPOCH
         | UNKNOWN_LEADER_EPOCH | OFFSET_NOT_AVAILABLE | UNSTABLE_OFFSET_COMMIT
         | THROTTLING_QUOTA_EXCEEDED | UNRELEASED_INSTANCE_ID,
-    // A broker also sends the codes for a lost leadership after it has begun with a change.
+    // A broker can lose its leadership in the middle of a change, and then sends the same codes as
+    // if it had never begun.
     OutcomeUnknown: REQUEST_TIMED_OUT | NETWORK_EXCEPTION | NOT_ENOUGH_REPLICAS_AFTER_APPEND
         | KAFKA_STORAGE_ERROR | NOT_LEADER_OR_FOLLOWER | NOT_COORDINATOR
         | COORDINATOR_NOT_AVAILABLE,
@@ -62,7 +63,7 @@ pub(super) fn check_with(code: i16, message: &Option<StrBytes>) -> Result<()> {
         return Ok(());
     }
     let (kind, name) = describe(code);
-    // The message may end up in a terminal.
+    // Remove control characters, because the message may be printed in a terminal.
     let letters = message.iter().flat_map(|it| it.chars());
     let message: String = letters
         .filter(|it| !it.is_control())
@@ -110,7 +111,7 @@ pub(super) fn with_kind(kind: ErrorKind, error: &Error) -> Error {
     error.restate(kind, error.to_string())
 }
 
-/// The only result in the response to a request for one thing.
+/// The result in the response to a request that names a single item.
 pub(super) fn only<T>(results: impl IntoIterator<Item = T>) -> Result<T> {
     results.into_iter().next().ok_or_else(unanswered)
 }

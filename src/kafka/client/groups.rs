@@ -1,8 +1,9 @@
 //! The consumers of groups whose coordinator is in another process.
 //!
-//! Each group that is in use has one thread, its [`Worker`]. It sends the commits and heartbeats of
-//! all consumers of the group in the order of their causes. So a commit arrives before the member
-//! gives up its partition, and a new consumer begins after the commits of the last one.
+//! Each group that is in use has one thread, its [`Worker`]. The worker sends the commits and
+//! heartbeats of all consumers of the group in the order in which they were queued. So a commit
+//! arrives before the member releases its partition, and a new consumer sees the commits of the
+//! previous consumer.
 
 use crate::broker::group::{Accepted, Assignment, LogRecords, MemberOptions, PendingCommit};
 use crate::broker::replication::Done;
@@ -45,9 +46,9 @@ use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-/// The pause before offsets are asked for again that a transaction has held, or after an error.
+/// The pause before an OffsetFetch is retried, after an error or while a transaction is pending.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a program that asks for an offset waits for a transaction that may have ended already.
+/// How long `fetch_committed` waits for the pending offsets of a transaction that may have ended.
 const STABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a member that subscribes by a rule looks for new topics.
 const LISTING_INTERVAL: Duration = Duration::from_secs(10);
@@ -58,7 +59,7 @@ pub(super) struct Groups {
     links: Mutex<BTreeMap<Arc<str>, Weak<Link>>>,
 }
 
-/// The way to the thread of a group. That thread ends when no consumer and no job has this.
+/// A handle to the thread of a group. The thread ends when no consumer and no job holds the handle.
 pub(super) struct Link {
     name: Arc<str>,
     topics: Arc<Topics>,
@@ -98,7 +99,7 @@ impl Groups {
         let worker = Worker {
             name: name.clone(),
             topics: topics.clone(),
-            seats: Vec::new(),
+            memberships: Vec::new(),
             lookups: Vec::new(),
             next_lookup: Instant::now(),
         };
@@ -122,7 +123,7 @@ impl Groups {
         }))
     }
 
-    /// Lets each thread do `work` after all that is queued. Returns a receipt for each.
+    /// Queues `work` on the thread of each group. Returns a receipt for each.
     pub(super) fn begin_all(&self, work: fn(&mut Worker)) -> Vec<Receipt<()>> {
         let links: Vec<_> = self
             .links
@@ -141,9 +142,10 @@ impl Groups {
 }
 
 impl Link {
-    /// Lets the thread do `work` after all that is queued.
+    /// Queues `work` on the group's thread.
     fn queue(self: &Arc<Self>, work: impl FnOnce(&mut Worker) + Send + 'static) -> Result<()> {
-        // A new consumer has to find this thread until the job is done.
+        // The job keeps the link alive. Otherwise a new consumer would start a second thread, and
+        // could overtake the job.
         let this = self.clone();
         let job = Job::Run(Box::new(move |worker| {
             work(worker);
@@ -185,23 +187,23 @@ struct KnownOffsets {
     known: BTreeMap<TopicPartition, Option<Committed>>,
     /// The offsets that the thread has to ask for.
     wanted: BTreeSet<TopicPartition>,
-    /// Why an offset cannot be found out. The consumer gets this error once.
+    /// Why the lookup of an offset has failed. The consumer gets this error once.
     failures: BTreeMap<TopicPartition, Error>,
     wakers: BTreeMap<TopicPartition, Waker>,
 }
 
 impl RemoteGroup {
-    /// Lets the thread ask for the wanted offsets, until it has got them.
+    /// Tells the group's thread to fetch the `wanted` offsets, and to retry until it has them.
     fn request_lookup(&self) {
         let this = self.this.clone();
-        // After an error, the next commit or poll of a member reports the panic.
+        // This fails only if the thread has panicked, which the next commit or poll reports.
         let _ = self.link.queue(move |worker| {
             worker.lookups.push(this);
             worker.next_lookup = Instant::now();
         });
     }
 
-    /// Asks once for the wanted offsets. Those that a transaction has stay wanted.
+    /// Fetches the `wanted` offsets once. Offsets with a pending transactional commit stay wanted.
     fn look_up(&self) -> Result<()> {
         let wanted: Vec<_> = self.offsets.lock().wanted.iter().cloned().collect();
         if wanted.is_empty() {
@@ -236,7 +238,8 @@ impl RemoteGroup {
         Ok(())
     }
 
-    /// Forgets what is known of these offsets, because others may have committed since.
+    /// Marks these offsets as wanted and drops their cached values, because another consumer may
+    /// have committed since.
     fn want(&self, partitions: impl Iterator<Item = TopicPartition>) {
         let mut offsets = self.offsets.lock();
         for partition in partitions {
@@ -264,16 +267,16 @@ impl GroupBackend for RemoteGroup {
             options,
             u128::from_le_bytes(secret_bytes()?),
         )?;
-        let seat = Seat {
+        let membership = RemoteMembership {
             member: Arc::new(member),
             group: self,
         };
-        let own = seat.clone();
-        seat.group.link.queue(move |worker| {
-            worker.seats.push(own);
-            worker.hurry();
+        let own = membership.clone();
+        membership.group.link.queue(move |worker| {
+            worker.memberships.push(own);
+            worker.make_heartbeats_due();
         })?;
-        Ok(Arc::new(seat))
+        Ok(Arc::new(membership))
     }
 
     fn load_offsets(&self, partitions: &[TopicPartition]) -> Result<()> {
@@ -372,7 +375,8 @@ impl GroupBackend for RemoteGroup {
         false
     }
 
-    /// The coordinator expires offsets by their last commit, so the consumer has to notice that.
+    /// Only a commit delays the expiry of an offset at a remote coordinator. So fetch the offsets
+    /// again: if they have expired, the consumer notices that and commits again.
     fn renew(&self) {
         let mut offsets = self.offsets.lock();
         if offsets.wanted.is_empty() {
@@ -381,7 +385,7 @@ impl GroupBackend for RemoteGroup {
         }
     }
 
-    /// The protocol does not tell.
+    /// Kafka's protocol does not report that offsets have expired.
     fn has_expired(&self) -> bool {
         false
     }
@@ -389,21 +393,21 @@ impl GroupBackend for RemoteGroup {
 
 /// A member, with the group as its consumer sees it.
 #[derive(Clone)]
-struct Seat {
+struct RemoteMembership {
     member: Arc<Member>,
     group: Arc<RemoteGroup>,
 }
 
-impl Seat {
+impl RemoteMembership {
     fn queue(&self, work: impl FnOnce(&mut Worker, &Member) + Send + 'static) {
         let member = self.member.clone();
         if let Err(error) = self.group.link.queue(move |worker| work(worker, &member)) {
-            self.member.refuse(error);
+            self.member.fail_next_poll(error);
         }
     }
 }
 
-impl Membership for Seat {
+impl Membership for RemoteMembership {
     fn id(&self) -> MemberId {
         self.member.id.clone()
     }
@@ -412,7 +416,7 @@ impl Membership for Seat {
         let mut must_rejoin = false;
         let polled = self.member.poll(|| must_rejoin = true);
         if must_rejoin {
-            self.queue(|worker, _| worker.hurry());
+            self.queue(|worker, _| worker.make_heartbeats_due());
         }
         polled
     }
@@ -425,7 +429,7 @@ impl Membership for Seat {
         let mut must_ask = false;
         let targets = self.member.targets(|| must_ask = true);
         if must_ask {
-            self.queue(|_, member| member.hurry());
+            self.queue(|_, member| member.make_heartbeat_due());
         }
         targets
     }
@@ -433,7 +437,7 @@ impl Membership for Seat {
     fn subscribe(&self, subscription: Subscription) -> Result<bool> {
         let is_new = self.member.subscribe(subscription)?;
         if is_new {
-            self.queue(|worker, _| worker.hurry());
+            self.queue(|worker, _| worker.make_heartbeats_due());
         }
         Ok(is_new)
     }
@@ -442,7 +446,7 @@ impl Membership for Seat {
         self.member.release(&partitions);
         self.queue(move |worker, member| {
             member.forget_released(&partitions);
-            worker.hurry();
+            worker.make_heartbeats_due();
         });
     }
 
@@ -478,8 +482,8 @@ pub(super) struct Worker {
     name: Arc<str>,
     topics: Arc<Topics>,
     /// The members in this process.
-    seats: Vec<Seat>,
-    /// The consumers that may want offsets, and when these are asked for next.
+    memberships: Vec<RemoteMembership>,
+    /// The consumers that may have `wanted` offsets, and the time of the next OffsetFetch.
     lookups: Vec<Weak<RemoteGroup>>,
     next_lookup: Instant,
 }
@@ -494,7 +498,7 @@ impl Worker {
         loop {
             if queue.is_empty() {
                 let heartbeats = self
-                    .seats
+                    .memberships
                     .iter()
                     .filter_map(|it| it.member.next_heartbeat());
                 let lookup = (!self.lookups.is_empty()).then_some(self.next_lookup);
@@ -520,9 +524,13 @@ impl Worker {
 
     fn do_what_is_due(&mut self) {
         let now = Instant::now();
-        for seat in &self.seats {
-            if seat.member.next_heartbeat().is_some_and(|due| due <= now) {
-                self.heartbeat(seat, LISTING_INTERVAL);
+        for membership in &self.memberships {
+            if membership
+                .member
+                .next_heartbeat()
+                .is_some_and(|due| due <= now)
+            {
+                self.heartbeat(membership, LISTING_INTERVAL);
             }
         }
         if self.next_lookup <= now {
@@ -544,18 +552,20 @@ impl Worker {
     }
 
     /// Makes all heartbeats due, because one member's change concerns the others.
-    fn hurry(&self) {
-        self.seats.iter().for_each(|it| it.member.hurry());
+    fn make_heartbeats_due(&self) {
+        self.memberships
+            .iter()
+            .for_each(|it| it.member.make_heartbeat_due());
     }
 
     /// Sends all heartbeats and lookups now.
     pub(super) fn catch_up(&mut self) {
-        for seat in self
-            .seats
+        for membership in self
+            .memberships
             .iter()
             .filter(|it| it.member.next_heartbeat().is_some())
         {
-            self.heartbeat(seat, Duration::ZERO);
+            self.heartbeat(membership, Duration::ZERO);
         }
         self.look_up();
     }
@@ -568,13 +578,13 @@ impl Worker {
 
     fn leave(&mut self, is_leaving: impl Fn(&Member) -> bool) {
         let leaving: Vec<_> = self
-            .seats
+            .memberships
             .extract_if(.., |it| is_leaving(&it.member))
             .collect();
-        for Seat { member, .. } in leaving {
-            let request = member.last_heartbeat();
-            // The second attempt finds a coordinator that has moved. If that fails too, the session
-            // ends by its timeout.
+        for RemoteMembership { member, .. } in leaving {
+            let request = member.leave();
+            // The second attempt finds a coordinator that has moved. If that fails too, the
+            // coordinator removes the member after the session timeout.
             if self
                 .send_leave(&member, &request)
                 .is_err_and(|it| is_transient(&it))
@@ -582,7 +592,7 @@ impl Worker {
                 let _ = self.send_leave(&member, &request);
             }
         }
-        self.hurry();
+        self.make_heartbeats_due();
     }
 
     fn send_leave(&self, member: &Member, request: &ConsumerGroupHeartbeatRequest) -> Result<()> {
@@ -593,16 +603,17 @@ impl Worker {
             })
     }
 
-    /// Sends a heartbeat and acts on its response. A failure is retried by the next one.
-    fn heartbeat(&self, seat: &Seat, listing_age_max: Duration) {
-        let member = &seat.member;
+    /// Sends a heartbeat and acts on its response. After a failure, the next heartbeat is the
+    /// retry.
+    fn heartbeat(&self, membership: &RemoteMembership, listing_age_max: Duration) {
+        let member = &membership.member;
         let beat = || -> Result<()> {
-            if member.is_late() && self.leave_if_in_the_way(member)? {
+            if member.is_late() && self.leave_unless_alone(member)? {
                 return Ok(());
             }
             member.forget_deleted(&self.topics);
             self.send_heartbeat(member)?;
-            self.take_targets(seat)?;
+            self.take_targets(membership)?;
             if member.wants_final_targets() {
                 member.note_final_targets(&self.describe()?);
             }
@@ -620,7 +631,7 @@ impl Worker {
             Err(error) if is_transient(&error) => {
                 tracing::debug!(group = &*self.name, %error, "a heartbeat has failed");
             }
-            Err(error) => member.refuse(error),
+            Err(error) => member.fail_next_poll(error),
             Ok(()) => {}
         }
         member.note_heartbeat();
@@ -633,7 +644,7 @@ impl Worker {
                 let has_joined = request.member_epoch > 0;
                 match response.error_code {
                     codes::NONE => member.accept(response),
-                    codes::FENCED_INSTANCE_ID => member.replace(),
+                    codes::FENCED_INSTANCE_ID => member.mark_replaced(),
                     codes::UNKNOWN_MEMBER_ID
                     | codes::FENCED_MEMBER_EPOCH
                     | codes::GROUP_ID_NOT_FOUND
@@ -667,10 +678,12 @@ impl Worker {
             })
     }
 
-    /// Lets a late member leave if others could take its partitions. Returns whether it has left.
+    /// Makes a member that has exceeded `poll_interval_max` leave, if the group has other members
+    /// to take its partitions. Returns whether it has left.
     ///
-    /// A member that is alone stays. Otherwise it could never commit if it is always late.
-    fn leave_if_in_the_way(&self, member: &Member) -> Result<bool> {
+    /// The only member of a group stays. Otherwise a consumer that is always late could never
+    /// commit.
+    fn leave_unless_alone(&self, member: &Member) -> Result<bool> {
         let members = self.describe()?.members;
         let has_others = members.iter().any(|it| *it.member_id != *member.id);
         let Some(request) = has_others.then(|| member.leave_if_late()).flatten() else {
@@ -681,14 +694,15 @@ impl Worker {
             member = &*member.id,
             "a member has not polled in time, and leaves its partitions to the others"
         );
-        // If this fails, the session ends by its timeout.
+        // If this fails, the coordinator removes the member after the session timeout.
         let _ = self.send_leave(member, &request);
-        self.hurry();
+        self.make_heartbeats_due();
         Ok(true)
     }
 
-    /// Gives the consumer the partitions that are new, when it can know where they begin.
-    fn take_targets(&self, Seat { member, group }: &Seat) -> Result<()> {
+    /// Fetches the committed offsets of newly assigned partitions, and then gives the partitions to
+    /// the consumer.
+    fn take_targets(&self, RemoteMembership { member, group }: &RemoteMembership) -> Result<()> {
         let (missing, names) = member.missing();
         let resolve = || -> Vec<_> {
             let find = |&(topic_id, number): &(u128, u32)| {
@@ -709,9 +723,9 @@ impl Worker {
         if !addresses.is_empty() {
             group.want(addresses.iter().map(|it| it.partition.clone()));
             group.look_up()?;
-            // For the offsets that a transaction has.
+            // Offsets with a pending transactional commit are still missing, and need retries.
             group.request_lookup();
-            member.take(addresses);
+            member.add_partitions(addresses);
         }
         Ok(())
     }
@@ -755,10 +769,11 @@ impl Worker {
         }
     }
 
-    /// Removes the entries that would move an offset back of which the consumer has not heard.
+    /// Removes the entries of a [`CommitKind::Start`] commit that would overwrite a later offset
+    /// which this consumer does not know.
     ///
-    /// A start is committed again after a failure. A transaction or another consumer may have
-    /// committed since then.
+    /// The consumer retries such a commit after a failure. A transaction or another consumer may
+    /// have committed meanwhile.
     fn leave_out_outdated_starts(&self, queued: &mut QueuedCommit) -> Result<()> {
         let QueuedCommit {
             group,
@@ -780,7 +795,8 @@ impl Worker {
                 .remove(partition)
                 .unwrap_or(Ok(None))
                 .inspect_err(|_| {
-                    // The transaction that has the offset may need this thread. So the consumer retries.
+                    // A pending transaction may need this thread to finish, so do not wait for it
+                    // here. Back off and fail: the consumer retries.
                     std::thread::sleep(LOOKUP_INTERVAL);
                 })?;
             let is_outdated = present.is_some_and(|present| {
@@ -794,27 +810,28 @@ impl Worker {
         Ok(())
     }
 
-    fn seat_of(&self, commit: &Commit) -> Result<Option<&Seat>> {
+    fn membership_of(&self, commit: &Commit) -> Result<Option<&RemoteMembership>> {
         let find = |id: &MemberId| {
-            let seat = self.seats.iter().find(|it| it.member.id == *id);
-            seat.ok_or_else(|| error!(Fenced, "{id} is no member of group {}", self.name))
+            let membership = self.memberships.iter().find(|it| it.member.id == *id);
+            membership.ok_or_else(|| error!(Fenced, "{id} is no member of group {}", self.name))
         };
         commit.member.as_ref().map(find).transpose()
     }
 
     fn check(&self, commit: &mut Commit) -> Result<()> {
-        let member = self.seat_of(commit)?.map(|it| &*it.member);
+        let member = self.membership_of(commit)?.map(|it| &*it.member);
         check_commit(commit, member, &self.topics)
     }
 
-    /// Lets `send` make attempts at a commit, which loses the entries that its kind leaves out.
+    /// Sends a commit with `send`, and retries. Each attempt first removes the entries that can no
+    /// longer be committed: see [`check_commit`].
     fn deliver(
         &self,
         commit: &mut Commit,
         since: Instant,
         send: impl Fn(&Commit, &Committer) -> Result<()>,
     ) -> Result<()> {
-        let member = self.seat_of(commit)?.map(|it| &*it.member);
+        let member = self.membership_of(commit)?.map(|it| &*it.member);
         self.network().retry(since, || {
             self.check(commit)?;
             if commit.entries.is_empty() {
@@ -824,7 +841,7 @@ impl Worker {
             let Err(error) = send(commit, &sender) else {
                 return Ok(());
             };
-            // After these errors, the next attempt finds out what is left of the commit.
+            // After these errors, refresh the member epoch or the metadata, and retry.
             match (error.reason(), member) {
                 (Some(Reason::UnknownMember | Reason::StaleMemberEpoch), None) => {
                     bail!(
@@ -931,7 +948,7 @@ pub(super) fn list_entries<P, T>(
     })
 }
 
-/// Whether an offset is of use that an unfinished transaction may still replace.
+/// Whether an OffsetFetch accepts an offset that a pending transaction may still replace.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Stability {
     Any,
@@ -939,7 +956,8 @@ pub(super) enum Stability {
     Required,
 }
 
-/// Asks once for the offsets of these partitions, which are in order, or for all of a group.
+/// Fetches the committed offsets of `partitions`, which must be sorted, or all offsets of the
+/// group. This makes one attempt.
 pub(super) fn fetch_offsets(
     network: &Network,
     group: &str,
@@ -953,7 +971,8 @@ pub(super) fn fetch_offsets(
         .collect())
 }
 
-/// Like [`fetch_offsets`], with the revision of each offset. The response has no ids of topics.
+/// Like [`fetch_offsets`], with the revision of each offset. The `topic_id` is 0, because the
+/// response has no topic ids.
 fn fetch_commits(
     network: &Network,
     group: &str,
@@ -1005,7 +1024,7 @@ fn fetch_commits(
             );
         }
     }
-    // A missing offset would make a consumer begin anew.
+    // Do not treat a missing partition as "no offset": the consumer would reset its position.
     if partitions.is_some_and(|all| all.iter().any(|it| !found.contains_key(it))) {
         bail!(
             Unavailable,

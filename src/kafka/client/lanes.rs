@@ -1,7 +1,7 @@
-//! The threads that work for partitions: one for each leader, and one that retries.
+//! A *lane* is a thread with a job queue. There is one for each leader, and one for retries.
 //!
-//! Work that has failed goes to the lane `NO_LEADER`. That lane pauses, asks for the leaders, and
-//! passes the work on. So a partition in trouble holds up no other one.
+//! A failed job goes to the lane `NO_LEADER`. That lane backs off, refreshes the metadata, and
+//! passes the job to its leader's lane. So a failing partition does not delay other partitions.
 
 use crate::kafka::client::errors::closed;
 use crate::kafka::client::topics::{Address, NO_LEADER, Topics};
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The most leaders that have a lane. Jobs for further ones wait in the lane that retries.
+/// The most leaders that have a lane. Jobs for further leaders wait in the retry lane.
 const LEADERS_MAX: usize = 1000;
 /// A lane ends when it has had no job for this long.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
@@ -28,7 +28,7 @@ pub(super) struct Lanes<K, J> {
     senders: Arc<Senders<K, J>>,
 }
 
-/// The queue of a lane, as its thread has it.
+/// The receiving end of a lane's queue.
 pub(super) struct Jobs<K, J> {
     key: K,
     receiver: Receiver<J>,
@@ -51,14 +51,15 @@ impl<K: Ord, J> Jobs<K, J> {
         job
     }
 
-    /// The jobs that are there already.
+    /// Takes the queued jobs without waiting.
     pub(super) fn queued(&self) -> impl Iterator<Item = J> {
         self.receiver.try_iter()
     }
 }
 
 impl<J> Lanes<i32, J> {
-    /// The lane for a job whose leader is `node`. Brokers can name any number of leaders.
+    /// The lane for a job whose leader is `node`. The metadata could list any number of leaders, so
+    /// this limits the threads.
     pub(super) fn choose(&self, node: i32) -> i32 {
         match &*self.senders.lock() {
             Some(all) if all.len() >= LEADERS_MAX && !all.contains_key(&node) => NO_LEADER,
@@ -76,7 +77,7 @@ impl<K: Copy + Ord + Send + 'static, J: Send + 'static> Lanes<K, J> {
         }
     }
 
-    /// Queues a job. If the lane is new, its thread runs `serve`. After an error, the job comes back.
+    /// Queues a job. If the lane is new, its thread runs `serve`. An error returns the job too.
     pub(super) fn push(
         &self,
         key: K,
@@ -148,8 +149,8 @@ impl Progress {
     }
 }
 
-/// The work of the lane `NO_LEADER`. `pass_on` gets each job with its leader, or with the error
-/// that ends it.
+/// Runs the retry lane, `NO_LEADER`. `pass_on` gets each job with its leader, or with the error
+/// with which the job has to fail.
 pub(super) fn retry<J: Job>(
     topics: &Topics,
     jobs: &Jobs<i32, J>,
@@ -180,7 +181,7 @@ pub(super) fn retry<J: Job>(
             pass_on(job, leader);
         }
         if let Some(error) = overdue {
-            // A consumer waits through an outage, so nothing else may tell of it.
+            // A consumer's poll returns no error during an outage, so this may be the only sign.
             tracing::warn!(%error, "the leader of a partition cannot be reached");
         }
     }

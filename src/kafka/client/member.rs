@@ -1,8 +1,8 @@
 //! A member of a group whose coordinator is in another process. It speaks KIP-848.
 //!
-//! The consumer and the thread of the group share this state. The coordinator's responses say which
-//! partitions the member shall have, and each heartbeat says which ones it has. A partition leaves
-//! that list only after the consumer has released it and its earlier commits were sent.
+//! The consumer and the group's thread share this state. Heartbeat responses carry the member's
+//! target assignment, and each heartbeat lists the partitions that the member owns. A partition
+//! leaves that list only after the consumer has released it and its earlier commits were sent.
 
 use crate::broker::group::{Assignment, Assignor, MemberOptions, lost_while_late};
 use crate::coordinator::{
@@ -26,7 +26,8 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-/// The epochs with which a member joins, leaves, and leaves with the intention to return.
+/// The member epochs with which a heartbeat joins, leaves, or leaves temporarily as a static
+/// member.
 const JOIN: i32 = 0;
 const LEAVE: i32 = -1;
 const LEAVE_STATIC: i32 = -2;
@@ -53,48 +54,51 @@ struct State {
     /// [`JOIN`] while the coordinator does not know the member.
     epoch: i32,
     subscription: Subscription,
-    /// What the member shall have, each as the id of its topic and its number.
+    /// The assignment in the last heartbeat response, as pairs of topic id and partition.
     targets: BTreeSet<(u128, u32)>,
     /// Like `targets`, but also with the partitions that other members have not released yet.
-    /// Heartbeats leave those out, so only a description of the group tells.
+    /// Heartbeat responses leave those out, so this needs ConsumerGroupDescribe.
     final_targets: Option<Vec<TopicPartition>>,
     /// The consumer has asked for `final_targets`.
     wants_final_targets: bool,
     held: BTreeMap<TopicPartition, Held>,
     ownership_count: u64,
-    /// The last ownership that the member had got when the coordinator last removed it.
+    /// The member's newest ownership when the coordinator last removed it. Ownerships up to this
+    /// one were lost by that removal, and not by a rebalance.
     expelled_at: Option<Ownership>,
     /// The next poll has to return the assignment.
     has_news: bool,
     /// The next poll returns this.
-    refusal: Option<Error>,
-    /// Since when the consumer has worked without a poll. `None` while it waits for records.
+    poll_error: Option<Error>,
+    /// The start of the poll timer for `poll_interval_max`. `None` while the consumer waits for
+    /// records.
     working_since: Option<Instant>,
-    standing: Standing,
-    /// For how long the consumer was away when it lost its partitions, until it has heard of that.
+    status: Status,
+    /// The time between two polls that has cost the consumer its partitions. The next assignment
+    /// reports it.
     late_by: Option<Duration>,
     /// The time between heartbeats that the coordinator asks for.
     interval: Duration,
     last_heartbeat: Option<Instant>,
-    /// When something has last changed. More changes are likely soon afterwards.
+    /// When the epoch or the assignment has last changed. More changes are likely soon afterwards.
     changed_at: Instant,
     /// For a subscription by a rule: the names of all topics, and when they were listed.
     listing: Option<(Vec<String>, Instant)>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Standing {
+enum Status {
     Active,
     /// The member has left because its consumer did not poll in time. It joins after the next poll.
     Late,
-    /// Another member has its instance id.
+    /// Another member has joined with the same instance id.
     Replaced,
 }
 
 struct Held {
     topic_id: u128,
     ownership: Ownership,
-    /// The consumer has given it up, and the thread of the group has not come to that yet.
+    /// The consumer has released the partition, and the group's thread has not handled that yet.
     is_released: bool,
 }
 
@@ -107,7 +111,7 @@ impl Held {
     }
 }
 
-/// The calls of the consumer, which `Membership` describes.
+/// Methods for the consumer. `Membership` documents them.
 impl Member {
     /// `random` makes the id unique.
     ///
@@ -152,9 +156,9 @@ impl Member {
                 ownership_count: 0,
                 expelled_at: None,
                 has_news: false,
-                refusal: None,
+                poll_error: None,
                 working_since: Some(Instant::now()),
-                standing: Standing::Active,
+                status: Status::Active,
                 late_by: None,
                 interval: Duration::from_secs(1),
                 last_heartbeat: None,
@@ -168,16 +172,16 @@ impl Member {
     pub(super) fn poll(&self, rejoin: impl FnOnce()) -> Result<Option<Assignment>> {
         let mut state = self.state.lock();
         let since = state.working_since.replace(Instant::now());
-        match state.standing {
-            Standing::Active => {}
-            Standing::Replaced => return Err(replaced()),
-            Standing::Late => {
-                state.standing = Standing::Active;
+        match state.status {
+            Status::Active => {}
+            Status::Replaced => return Err(replaced()),
+            Status::Late => {
+                state.status = Status::Active;
                 state.late_by = since.map(|it| it.elapsed());
                 rejoin();
             }
         }
-        if let Some(error) = state.refusal.take() {
+        if let Some(error) = state.poll_error.take() {
             return Err(error);
         }
         if !state.has_news {
@@ -196,7 +200,7 @@ impl Member {
                 assignment.revoked.push(partition.clone());
             }
         }
-        // If the consumer does not release these partitions now, it hears of them again.
+        // Each poll repeats the revoked partitions until the consumer releases them.
         state.has_news = !assignment.revoked.is_empty();
         Ok(Some(assignment))
     }
@@ -217,7 +221,7 @@ impl Member {
     /// Returns whether the topics have changed.
     pub(super) fn subscribe(&self, new: Subscription) -> Result<bool> {
         let mut state = self.state.lock();
-        if state.standing == Standing::Replaced {
+        if state.status == Status::Replaced {
             return Err(replaced());
         }
         let is_new = state.subscription.topics != new.topics;
@@ -240,8 +244,8 @@ impl Member {
         }
     }
 
-    /// An ownership that has ended counts as deleted. The member may hold the same partition of a
-    /// new topic by now, and the consumer gives up the old one with its next poll in any case.
+    /// Also `true` if `ownership` has ended. The member may by now hold the same partition of a new
+    /// topic with this name, and the consumer drops the old partition in its next poll anyway.
     pub(super) fn is_deleted(
         &self,
         topics: &Topics,
@@ -258,8 +262,8 @@ impl Member {
 
     pub(super) fn ensure_not_lost_while_late(&self, commit: &Commit) -> Result<()> {
         let state = self.state.lock();
-        match (state.standing, state.working_since, commit.entries.first()) {
-            (Standing::Late, Some(since), Some(entry)) => Err(lost_while_late(
+        match (state.status, state.working_since, commit.entries.first()) {
+            (Status::Late, Some(since), Some(entry)) => Err(lost_while_late(
                 &entry.partition,
                 since.elapsed(),
                 self.poll_interval_max,
@@ -270,8 +274,9 @@ impl Member {
 
     pub(super) fn wait(&self) {
         let mut state = self.state.lock();
-        if state.standing == Standing::Late {
-            // It has become late since its poll.
+        if state.status == Status::Late {
+            // The member has left the group since the last poll. Wake the consumer, so that it
+            // polls and joins again.
             return self.notify(state);
         }
         state.working_since = None;
@@ -292,15 +297,15 @@ impl Member {
     }
 }
 
-/// The calls of the group's thread.
+/// Methods for the group's thread.
 impl Member {
     /// When the next heartbeat is due. `None`: the member sends none.
     ///
-    /// A member hears of changes only by heartbeats. So they are frequent after a change, and slow
-    /// down to what the coordinator asks for.
+    /// A member hears of changes only by heartbeats. So heartbeats are frequent after a change, and
+    /// then slow down to the coordinator's interval.
     pub(super) fn next_heartbeat(&self) -> Option<Instant> {
         let state = self.state.lock();
-        if state.standing != Standing::Active {
+        if state.status != Status::Active {
             return None;
         }
         let Some(last) = state.last_heartbeat else {
@@ -313,8 +318,7 @@ impl Member {
         Some(last + pause.max(INTERVAL_MIN))
     }
 
-    /// Makes the next heartbeat due at once.
-    pub(super) fn hurry(&self) {
+    pub(super) fn make_heartbeat_due(&self) {
         let mut state = self.state.lock();
         state.last_heartbeat = None;
         state.changed_at = Instant::now();
@@ -363,11 +367,12 @@ impl Member {
     }
 
     /// Gives up all partitions, and returns the heartbeat that leaves the group.
-    pub(super) fn last_heartbeat(&self) -> ConsumerGroupHeartbeatRequest {
+    pub(super) fn leave(&self) -> ConsumerGroupHeartbeatRequest {
         let mut state = self.state.lock();
         state.clear();
-        // The partitions of a late member must not wait for it.
-        let may_return = self.instance_id.is_some() && state.standing == Standing::Active;
+        // The coordinator reserves the partitions of a static member that leaves temporarily. A
+        // late member leaves permanently, so that its partitions are reassigned at once.
+        let may_return = self.instance_id.is_some() && state.status == Status::Active;
         self.bare_heartbeat(if may_return { LEAVE_STATIC } else { LEAVE })
     }
 
@@ -410,7 +415,8 @@ impl Member {
         self.state.lock().wants_final_targets
     }
 
-    /// Finds the member's targets in a description of its group, if they are up to date there.
+    /// Takes `final_targets` from a description of the group. They are `None` while the
+    /// coordinator's target assignment is out of date.
     pub(super) fn note_final_targets(&self, group: &DescribedGroup) {
         let mut state = self.state.lock();
         let own = group.members.iter().find(|it| *it.member_id == *self.id);
@@ -435,7 +441,7 @@ impl Member {
         }
     }
 
-    /// The targets that the member does not hold yet, and the topics that they may belong to.
+    /// The assigned partitions that the member does not hold yet, and the subscribed topics.
     pub(super) fn missing(&self) -> (BTreeSet<(u128, u32)>, Vec<Arc<str>>) {
         let state = self.state.lock();
         let mut missing = state.targets.clone();
@@ -446,7 +452,7 @@ impl Member {
     }
 
     /// Gives new partitions to the consumer.
-    pub(super) fn take(&self, addresses: Vec<Address>) {
+    pub(super) fn add_partitions(&self, addresses: Vec<Address>) {
         let mut state = self.state.lock();
         for Address {
             partition,
@@ -510,7 +516,7 @@ impl Member {
         if !self.is_overdue(&state) {
             return None;
         }
-        state.standing = Standing::Late;
+        state.status = Status::Late;
         state.clear();
         self.notify(state);
         Some(self.bare_heartbeat(LEAVE))
@@ -524,15 +530,14 @@ impl Member {
         self.notify(state);
     }
 
-    /// Another member has the instance id.
-    pub(super) fn replace(&self) {
-        self.state.lock().standing = Standing::Replaced;
+    /// Fences the member, because another member has joined with the same instance id.
+    pub(super) fn mark_replaced(&self) {
+        self.state.lock().status = Status::Replaced;
         self.expel();
     }
 
-    /// Lets the next poll return an error.
-    pub(super) fn refuse(&self, error: Error) {
-        self.state.lock().refusal = Some(error);
+    pub(super) fn fail_next_poll(&self, error: Error) {
+        self.state.lock().poll_error = Some(error);
         wait::call(self.waker.clone());
     }
 
@@ -547,7 +552,8 @@ impl Member {
                 .is_none_or(|it| it.1.elapsed() >= age_max)
     }
 
-    /// Lets the consumer apply its rule again if there are other topics than before.
+    /// Stores the names of all topics. If they have changed, wakes the consumer to apply its rule
+    /// again.
     pub(super) fn note_listing(&self, names: Vec<String>) {
         let mut state = self.state.lock();
         let has_changed = state.listing.as_ref().is_none_or(|it| it.0 != names);
@@ -562,10 +568,10 @@ impl Member {
         self.state.lock().epoch
     }
 
-    /// Fails unless the member has owned the partition without a break since it made the entry.
+    /// Fails unless the member has owned the partition continuously since the entry was created.
     fn ensure_owner(&self, entry: &CommitEntry) -> Result<()> {
         let state = self.state.lock();
-        if state.standing == Standing::Replaced {
+        if state.status == Status::Replaced {
             return Err(replaced());
         }
         let held = state.held.get(&entry.partition);
@@ -598,7 +604,8 @@ impl State {
     }
 }
 
-/// Removes the entries that a commit of this kind leaves out. `member` is the sender of the commit.
+/// Removes the entries that cannot be committed. The [`CommitKind`] decides whether that is an
+/// error. `member` is the sender of the commit.
 ///
 /// # Errors
 /// `NotFound` if a topic was deleted, `Fenced` if the member has lost a partition.

@@ -37,13 +37,13 @@ use crate::broker::Broker;
 impl Broker {
     /// Connects to running brokers of annals or of Apache Kafka 4.
     ///
-    /// `addresses` has one or more `host:port`, separated by commas. One of these brokers has to
-    /// respond, and names all others. For TLS and logins, see [`ClientOptions`].
+    /// `addresses` has one or more `host:port`, separated by commas. One broker that responds is
+    /// enough, because its metadata lists the others. For TLS and logins, see [`ClientOptions`].
     ///
-    /// The handle has no directory. What needs one fails with `Unsupported`, for example backups,
-    /// [`append_if`](crate::Partition::append_if), custom assignors and stream processes. A poll
-    /// without a timeout returns only what has arrived already. Call [`close`](Self::close) before
-    /// the process ends, because records may still be on their way.
+    /// The handle has no data directory. Features that need one fail with `Unsupported`, for
+    /// example backups, [`append_if`](crate::Partition::append_if), custom assignors and stream
+    /// processes. A poll with a zero timeout returns only records that have arrived already. Call
+    /// [`close`](Self::close) before the process ends, because records may still be in flight.
     ///
     #[doc = example!(server)]
     /// let broker = Broker::connect(&address)?; // for example "kafka-1:9092,kafka-2:9092"

@@ -31,7 +31,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The broker that has to get a request.
 #[derive(Clone, Copy)]
 pub(super) enum Target<'a> {
-    /// This stays the same broker until it fails, so its answers do not go back in time.
+    /// Any broker. The client keeps using the same broker until it fails, because another broker
+    /// could have older metadata.
     Any,
     /// The broker with this node id.
     Node(i32),
@@ -67,7 +68,7 @@ pub(super) struct Network {
     pub(super) options: ClientOptions,
     bootstrap: Vec<Endpoint>,
     state: Mutex<State>,
-    /// Work that has begun still gets one attempt.
+    /// After the close, work that has begun still gets one attempt, but no retry.
     is_closed: AtomicBool,
 }
 
@@ -77,12 +78,12 @@ struct State {
     /// The broker for [`Target::Any`].
     any: Endpoint,
     coordinators: BTreeMap<(i8, String), Endpoint>,
-    /// Each with the time of its last use, the oldest first.
+    /// The pool of idle connections, each with the time of its last use. The oldest comes first.
     idle: Vec<(Connection, Instant)>,
 }
 
 impl Network {
-    /// Asks each of the addresses in turn, until one has named the brokers.
+    /// Tries the bootstrap addresses in turn, until a broker responds with metadata.
     pub(super) fn connect(options: ClientOptions, addresses: &str) -> Result<Arc<Self>> {
         options.check()?;
         let bootstrap = addresses.split(',').map(|it| it.trim().parse());
@@ -114,7 +115,7 @@ impl Network {
         )
     }
 
-    /// Asks for these topics, or for all.
+    /// Requests the metadata of these topics, or of all topics for `None`.
     pub(super) fn metadata(
         &self,
         target: Target<'_>,
@@ -131,7 +132,7 @@ impl Network {
         });
         let endpoint = self.find(target)?;
         let response = self.exchange(&endpoint, CLIENT_ID, &request);
-        let response = response.inspect_err(|_| self.distrust(target, &endpoint))?;
+        let response = response.inspect_err(|_| self.avoid_broker(target, &endpoint))?;
         if response.brokers.len() > BROKERS_MAX {
             let count = response.brokers.len();
             bail!(
@@ -144,7 +145,7 @@ impl Network {
         let brokers: BTreeMap<_, _> = brokers.collect();
         let sharing_count = brokers.values().filter(|it| **it == endpoint).count();
         let is_one_broker = brokers.len() == 1 || sharing_count == 1;
-        // A broker that is starting knows none.
+        // A broker that is still starting lists no brokers. Keep the old list then.
         if !brokers.is_empty() {
             self.state.lock().brokers = brokers;
         }
@@ -192,13 +193,15 @@ impl Network {
         Ok(endpoint)
     }
 
-    /// Lets the next request for `target` go elsewhere than to `endpoint`, if there is a choice.
-    pub(super) fn distrust(&self, target: Target<'_>, endpoint: &Endpoint) {
+    /// After a failure of `endpoint`: forgets the cached coordinator of `target`, and moves
+    /// [`Target::Any`] to the next broker if it was `endpoint`.
+    pub(super) fn avoid_broker(&self, target: Target<'_>, endpoint: &Endpoint) {
         let mut state = self.state.lock();
         if let Some(key) = target.coordinator_key() {
             state.coordinators.remove(&key);
         }
-        // A broker that was cut off from the others may keep naming itself for everything.
+        // A broker that is cut off from the cluster may still name itself as leader and
+        // coordinator, so get the metadata from another broker.
         if state.any == *endpoint {
             let others = state
                 .brokers
@@ -218,7 +221,7 @@ impl Network {
         }
     }
 
-    /// A connection for several requests. The caller may return it with [`Network::keep`].
+    /// A connection for several requests. See also [`Network::return_to_pool`].
     pub(super) fn connection_to(&self, node: i32) -> Result<Connection> {
         self.connection(&self.find(Target::Node(node))?)
     }
@@ -241,8 +244,8 @@ impl Network {
         }
     }
 
-    /// Keeps a connection on which no response is due.
-    pub(super) fn keep(&self, connection: Connection) {
+    /// Puts a connection into the pool. It must have no request in flight.
+    pub(super) fn return_to_pool(&self, connection: Connection) {
         let idle = &mut self.state.lock().idle;
         let same = idle
             .iter()
@@ -256,8 +259,8 @@ impl Network {
         let mut connection = self.connection(to)?;
         let response = connection.call(client_id, request);
         match response {
-            Ok(_) => self.keep(connection),
-            // The other connections would each take as long to fail.
+            Ok(_) => self.return_to_pool(connection),
+            // Drop the idle connections to this broker too, or each of them could cost a timeout.
             Err(_) => self.state.lock().idle.retain(|it| it.0.endpoint != *to),
         }
         response
@@ -287,7 +290,7 @@ impl Network {
             result => return result,
         };
         if error.reason() != Some(Reason::ConcurrentTransaction) {
-            self.distrust(target, &endpoint);
+            self.avoid_broker(target, &endpoint);
         }
         Err(match R::EFFECT {
             Effect::None => with_kind(ErrorKind::Unavailable, &error),
@@ -296,7 +299,7 @@ impl Network {
     }
 
     /// Like [`Network::call`], and retries until the timeout.
-    pub(super) fn ask<R: Api, T>(
+    pub(super) fn call_with_retries<R: Api, T>(
         &self,
         target: Target<'_>,
         request: &R,
@@ -313,9 +316,10 @@ impl Network {
         self.retry(Instant::now(), attempt)?
     }
 
-    /// Repeats `attempt` after transient errors, until the timeout that has begun at `since`.
+    /// Repeats `attempt` after transient errors, until the timeout has passed since `since`.
     ///
-    /// If the outcome of one attempt is unknown, so is that of all, unless a later one succeeds.
+    /// If any attempt fails with `OutcomeUnknown` and none succeeds, the result is
+    /// `OutcomeUnknown`.
     pub(super) fn retry<T>(
         &self,
         since: Instant,
@@ -355,8 +359,8 @@ impl Network {
         last.restate(ErrorKind::Unavailable, message)
     }
 
-    /// Sleeps before the next attempt, the longer the older the work is. Returns `false` if the
-    /// client is closed.
+    /// Backs off before a retry, for longer the more time has passed since `since`. Returns `false`
+    /// if the client is closed.
     pub(super) fn pause(&self, since: Instant) -> bool {
         if !self.is_closed() {
             std::thread::sleep((since.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX));
@@ -364,7 +368,8 @@ impl Network {
         !self.is_closed()
     }
 
-    /// How long a broker may work on a request. It responds before the connection is given up.
+    /// The timeout to put into a request. It is shorter than the socket's timeout, so that the
+    /// broker responds before the client drops the connection.
     pub(super) fn broker_timeout_ms(&self) -> i32 {
         let timeout = self.options.silence_max() * 4 / 5;
         to_i32(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX))

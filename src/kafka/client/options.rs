@@ -13,7 +13,7 @@ use std::time::Duration;
 
 const TIMEOUTS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(86_400);
 
-/// A broker that is silent for this long is given up, however long the timeout is.
+/// A request fails when the broker sends nothing for this long, even if the timeout is longer.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// The options with which [`Broker::connect`](crate::Broker::connect) reaches brokers.
@@ -59,12 +59,12 @@ impl ClientOptions {
         ///
         /// The default is a minute, and the bounds are a second and a day. Afterwards the error is
         /// `Unavailable`, or `OutcomeUnknown` if a broker may have made the change. A poll waits
-        /// through any outage. A record that may be stored is given up at the latest after twelve
-        /// hours by the time of day, which also runs while the machine is suspended.
+        /// through any outage. A record that may already be stored is retried for at most twelve
+        /// hours of wall-clock time, which includes any time that the machine is suspended.
         ///
-        /// A connection that is silent for a third of this time, or for 30 seconds, is replaced. So is
-        /// one that takes all of this time for one request or response. Apart from that, an attempt
-        /// that has begun is not cut short.
+        /// The client replaces a connection that is silent for a third of this time (at most 30
+        /// seconds), or that needs all of this time for one request or response. Otherwise, an
+        /// attempt that has begun is not interrupted.
         #[doc(alias = "delivery.timeout.ms", alias = "request.timeout.ms")]
         timeout: Duration => timeout;
     }
@@ -181,7 +181,8 @@ pub struct ClientTls(Arc<ClientConfig>);
 impl ClientTls {
     /// Reads the certificates of one or more authorities, in the PEM format.
     ///
-    /// For public authorities, pass the system's list, such as `/etc/ssl/certs/ca-certificates.crt`.
+    /// For public authorities, pass the system's list, such as
+    /// `/etc/ssl/certs/ca-certificates.crt`.
     ///
     /// # Errors
     /// `InvalidInput` if the text has no certificate that can be used.

@@ -1,8 +1,8 @@
 //! Fetches batches and looks up offsets, for all partitions of a leader in one request.
 //!
-//! Each read first goes to its leader's lane, whose requests never wait. A fetch that finds no
-//! records there is *parked*, and a second thread polls the parked partitions with requests that do
-//! wait. So a quiet partition does not slow down a busy one.
+//! Each read first goes to its leader's lane, whose requests do not wait for new records. A fetch
+//! that finds no records there is *parked*, and a second thread long-polls the parked partitions.
+//! So a quiet partition does not slow down a busy one.
 
 use crate::broker::partition::AtEnd;
 use crate::kafka::client::errors::{check, is_transient, is_unknown_topic, unanswered};
@@ -29,37 +29,39 @@ use std::time::{Duration, Instant};
 
 /// The most bytes of batches in a response, unless its first batch is larger.
 const RESPONSE_BYTES_MAX: i32 = 16 << 20;
-/// How long a leader holds a request for parked fetches. A partition that is parked meanwhile may
-/// hear of its first new record this much later.
+/// The `max_wait_ms` of a long poll. A partition that is parked during a long poll joins only the
+/// next one, so its first new record can be delayed by this much.
 const POLL_TIME: Duration = Duration::from_millis(200);
 /// A parked fetch ends without batches after this time.
 const PARKED_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The values of a timestamp in ListOffsets that stand for no time.
+/// The special timestamps of ListOffsets.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
 
-/// A leader, and an isolation as requests have it.
+/// The node id of a leader, and an isolation level as in a request.
 type Watch = (i32, i8);
 
 /// All reads that have no result yet.
 pub(super) struct Reads {
     topics: Arc<Topics>,
     lanes: Lanes<i32, Read>,
-    /// A job only says that a fetch was parked.
+    /// The threads that long-poll. A job only signals that a fetch was parked.
     watchers: Lanes<Watch, ()>,
     parked: Mutex<BTreeMap<Watch, Vec<Parked>>>,
     /// The round that new reads join. The lock order is `parked`, and then this.
     round: Mutex<Arc<Round>>,
 }
 
-/// Each read that is not parked keeps its round alive, and a round keeps the next one alive. So the
-/// end of a round says that all earlier reads have ended or were parked.
+/// Lets a caller wait until all earlier reads have ended or were parked.
+///
+/// Each read that is not parked holds the round in which it began, and each round holds the next
+/// round. So a round is dropped only when no read of this or an earlier round is left.
 #[derive(Default)]
 struct Round(Mutex<Option<RoundEnd>>);
 
-/// Who waits for the end of a round, and the next round.
+/// The promise that is completed when a round is dropped, and the next round.
 type RoundEnd = (Arc<Promise<()>>, Arc<Round>);
 
 impl Drop for Round {
@@ -72,13 +74,13 @@ impl Drop for Round {
 
 struct Read {
     address: Address,
-    wish: Wish,
+    request: ReadRequest,
     progress: Progress,
     _round: Arc<Round>,
 }
 
-/// A read is given up when its receipt is dropped, so it refers to its reply weakly.
-enum Wish {
+/// Dropping the receipt cancels a read, so the read holds only a weak reference to its reply.
+enum ReadRequest {
     Fetch(Fetch),
     Offsets(OffsetQuery, Weak<Promise<Offsets>>),
 }
@@ -108,23 +110,23 @@ impl Job for Read {
 
 impl Read {
     fn is_wanted(&self) -> bool {
-        match &self.wish {
-            Wish::Fetch(fetch) => fetch.reply.strong_count() > 0,
-            Wish::Offsets(_, reply) => reply.strong_count() > 0,
+        match &self.request {
+            ReadRequest::Fetch(fetch) => fetch.reply.strong_count() > 0,
+            ReadRequest::Offsets(_, reply) => reply.strong_count() > 0,
         }
     }
 
     fn fetch(&self) -> Option<&Fetch> {
-        match &self.wish {
-            Wish::Fetch(fetch) => Some(fetch),
-            Wish::Offsets(..) => None,
+        match &self.request {
+            ReadRequest::Fetch(fetch) => Some(fetch),
+            ReadRequest::Offsets(..) => None,
         }
     }
 
     fn fail(self, error: Error) {
-        match &self.wish {
-            Wish::Fetch(fetch) => complete(&fetch.reply, Err(error)),
-            Wish::Offsets(_, reply) => complete(reply, Err(error)),
+        match &self.request {
+            ReadRequest::Fetch(fetch) => complete(&fetch.reply, Err(error)),
+            ReadRequest::Offsets(_, reply) => complete(reply, Err(error)),
         }
     }
 }
@@ -157,7 +159,7 @@ impl Reads {
         let reply = Arc::downgrade(&reply);
         self.begin(self.new_read(
             address.clone(),
-            Wish::Fetch(Fetch {
+            ReadRequest::Fetch(Fetch {
                 from,
                 limits,
                 at_end,
@@ -175,14 +177,15 @@ impl Reads {
         let (reply, receipt) = Promise::with_receipt();
         self.begin(self.new_read(
             address.clone(),
-            Wish::Offsets(query, Arc::downgrade(&reply)),
+            ReadRequest::Offsets(query, Arc::downgrade(&reply)),
         ));
         receipt
     }
 
     /// Blocks until each fetch that has begun has the records that were stored before this call.
     pub(super) fn catch_up(self: &Arc<Self>) {
-        // A fetch in flight may be older than the records, so it has to be parked first.
+        // A fetch in flight may have been sent before the records were stored. So wait until it is
+        // parked, and then send it again.
         self.wait_for_round();
         let watches: Vec<_> = self.parked.lock().keys().copied().collect();
         for watch in watches {
@@ -204,14 +207,14 @@ impl Reads {
         *round.0.lock() = Some((ended, next.clone()));
         let last = std::mem::replace(&mut *round, next);
         drop((round, last));
-        // Each read ends by its own timeout.
+        // This needs no timeout, because each read has its own.
         let _ = receipt.wait();
     }
 
-    fn new_read(&self, address: Address, wish: Wish) -> Read {
+    fn new_read(&self, address: Address, request: ReadRequest) -> Read {
         Read {
             address,
-            wish,
+            request,
             progress: Progress::new(),
             _round: self.round.lock().clone(),
         }
@@ -277,7 +280,7 @@ impl Reads {
             };
             if let Err(error) = served {
                 if is_transient(&error) {
-                    // Their requests would each take as long to fail.
+                    // Retry the queued reads too, or each of their requests could cost a timeout.
                     reads.append(&mut queue);
                 }
                 reads
@@ -287,17 +290,17 @@ impl Reads {
         }
     }
 
-    /// Takes the reads out of the list, unless the whole request fails.
+    /// Sends the lookups, and removes them from `reads`. If the whole request fails, they stay.
     fn serve_lookups(self: &Arc<Self>, node: i32, reads: &mut Vec<Read>) -> Result<()> {
-        let queries = reads.iter().filter_map(|read| match read.wish {
-            Wish::Offsets(query, _) => Some((&read.address, query)),
-            Wish::Fetch(_) => None,
+        let queries = reads.iter().filter_map(|read| match read.request {
+            ReadRequest::Offsets(query, _) => Some((&read.address, query)),
+            ReadRequest::Fetch(_) => None,
         });
         let results = self.look_up(node, &queries.collect::<Vec<_>>())?;
         for (read, result) in reads.drain(..).zip(results) {
-            match (result, &read.wish) {
-                (Ok(offsets), Wish::Offsets(_, reply)) => complete(reply, Ok(offsets)),
-                (Ok(_), Wish::Fetch(_)) => unreachable!("the request has only lookups"),
+            match (result, &read.request) {
+                (Ok(offsets), ReadRequest::Offsets(_, reply)) => complete(reply, Ok(offsets)),
+                (Ok(_), ReadRequest::Fetch(_)) => unreachable!("the request has only lookups"),
                 (Err(error), _) => self.retry_or_fail(read, error),
             }
         }
@@ -319,7 +322,8 @@ impl Reads {
         let wanted: Vec<_> = wanted.collect();
         let mut results =
             self.request_batches(node, to_level(isolation), &wanted, Duration::ZERO)?;
-        // The error has no offsets, and a route reports it as a fetch without batches.
+        // A `Route` reports an offset that is out of range as a fetch without batches, with the
+        // bounds of the log. The error response lacks the bounds, so look them up.
         let is_outside = |result: &Result<_>| {
             result
                 .as_ref()
@@ -347,7 +351,7 @@ impl Reads {
                 },
             );
         }
-        self.doubt_ends(node, &wanted, &mut results);
+        self.verify_early_ends(node, &wanted, &mut results);
         let has_batches = results.iter().flatten().any(|it| !it.batches.is_empty());
         for (read, result) in reads.drain(..).zip(results) {
             let fetch = read.fetch().expect("the request has only fetches");
@@ -379,12 +383,12 @@ impl Reads {
         Ok(())
     }
 
-    /// Turns each result that ends before its wanted offset into an error, unless `node` is
-    /// confirmed as the leader.
+    /// Turns each result whose log ends before the fetch offset into an error, unless a majority of
+    /// the brokers confirms `node` as the leader.
     ///
     /// Such a result makes a consumer reset its position. But the offset may be from a newer leader,
     /// of which neither `node` nor this client has heard.
-    fn doubt_ends(
+    fn verify_early_ends(
         &self,
         node: i32,
         wanted: &[(&Address, u64, usize)],
@@ -471,7 +475,8 @@ impl Reads {
         Ok(wanted.iter().map(convert).collect())
     }
 
-    /// One result for each of `queries`. Kafka's protocol needs a request for each of its parts.
+    /// One result for each of `queries`. The log start, the last stable offset, the log end and a
+    /// search by time each need a ListOffsets request of their own.
     fn look_up(
         &self,
         node: i32,
@@ -489,11 +494,12 @@ impl Reads {
             OffsetQuery::MaxTimestamp => Some((address, MAX_TIMESTAMP)),
             OffsetQuery::Ends | OffsetQuery::Last | OffsetQuery::TransactionStart(_) => None,
         });
-        // In this order, so that none of these offsets is beyond a later one.
+        // The offsets can grow between the requests. This order ensures start <= stable end <= end.
         let starts = self.list_offsets(node, ReadUncommitted, all(EARLIEST))?;
         let stable_ends = self.list_offsets(node, ReadCommitted, all(LATEST))?;
         let ends = self.list_offsets(node, ReadUncommitted, all(LATEST))?;
-        // If no record is found, a consumer begins at the end. So the search has to cover that end.
+        // Search last. If no record is found, a consumer begins at the end that was read above, so
+        // the search has to cover all records before that end.
         let records = self.list_offsets(node, ReadUncommitted, times)?;
         let combine = |&(address, query): &(&Address, OffsetQuery)| {
             let key = (address.partition.topic.clone(), address.index());
@@ -571,7 +577,7 @@ type Listed = BTreeMap<(Arc<str>, i32), Result<Option<(u64, i64)>>>;
 /// Parked fetches.
 impl Reads {
     fn park(self: &Arc<Self>, watch: Watch, read: Read) {
-        let Wish::Fetch(fetch) = read.wish else {
+        let ReadRequest::Fetch(fetch) = read.request else {
             unreachable!("only a fetch waits");
         };
         let parked = Parked {
@@ -591,11 +597,12 @@ impl Reads {
         }
     }
 
-    /// Takes out the fetches that `is_due` accepts. It may change them.
+    /// Removes and returns the parked fetches for which `is_due` is `true`. `is_due` may change
+    /// them.
     fn unpark(&self, watch: Watch, is_due: impl FnMut(&mut Parked) -> bool) -> Vec<Read> {
         let mut parked = self.parked.lock();
         let due = parked.entry(watch).or_default().extract_if(.., is_due);
-        let reads = due.map(|it| self.new_read(it.address, Wish::Fetch(it.fetch)));
+        let reads = due.map(|it| self.new_read(it.address, ReadRequest::Fetch(it.fetch)));
         let reads = reads.collect();
         parked.retain(|_, fetches| !fetches.is_empty());
         reads
@@ -603,8 +610,9 @@ impl Reads {
 
     /// The thread that polls one leader for as long as fetches are parked there.
     fn watch(self: &Arc<Self>, watch: Watch, jobs: &Jobs<Watch, ()>) {
-        // The offset and the limit for each partition, and when a fetch was last parked for it. A
-        // partition stays for a while without one. So its next fetch finds a request in flight.
+        // For each partition: the fetch offset, the byte limit, and when it last had a parked
+        // fetch. A partition stays in the long poll for a while after its fetch has completed, so
+        // that a request is already in flight when its next fetch is parked.
         let mut polled = BTreeMap::<Address, (u64, usize, Instant)>::new();
         while jobs.wait().is_some() {
             loop {
@@ -616,7 +624,7 @@ impl Reads {
                 if fetches.is_empty() {
                     break;
                 }
-                // If fetches differ, the oldest one counts, because it has the lowest offset.
+                // If a partition has several fetches, the oldest wins. It has the lowest offset.
                 for Parked { address, fetch, .. } in fetches.iter().rev() {
                     polled.insert(
                         address.clone(),
@@ -629,7 +637,7 @@ impl Reads {
         }
     }
 
-    /// Ends the parked fetches that are too old or were given up, and moves those whose leader has
+    /// Ends the parked fetches that are too old or were cancelled, and moves those whose leader has
     /// changed.
     fn end_stale(self: &Arc<Self>, watch: Watch) {
         let stale = self.unpark(
@@ -676,7 +684,7 @@ impl Reads {
             }
         }
         if news.is_empty() && started.elapsed() < POLL_TIME / 2 {
-            // The leader has not waited.
+            // The leader has responded early without records. Back off, to avoid a busy loop.
             self.topics.network.pause(started);
         }
         let mut served = BTreeSet::new();
@@ -692,7 +700,7 @@ impl Reads {
                     served.insert(read.address);
                 }
                 (_, Ok(_)) => self.begin(read),
-                // The lane of the leader finds out what the error means.
+                // Retry as a normal fetch, which handles the error if it occurs again.
                 (_, Err(_)) => self.dispatch(read, Ok(NO_LEADER)),
             }
         }
@@ -717,7 +725,8 @@ fn to_fetched(data: &PartitionData, from: u64) -> Result<Fetched> {
     let offset = |number: i64| u64::try_from(number).map_err(|_| unanswered());
     let log_end = offset(data.high_watermark)?;
     if log_end < from {
-        // The leader has these records, or it would have refused the offset.
+        // Only the high watermark is behind. A leader without these records would have responded
+        // with OFFSET_OUT_OF_RANGE.
         bail!(
             Unavailable,
             "the new leader does not know yet that all its records are committed"
@@ -747,11 +756,11 @@ fn to_fetched(data: &PartitionData, from: u64) -> Result<Fetched> {
     })
 }
 
-/// The whole batches in `bytes` that have offsets from `from` on. Ends each of `aborted` at its
-/// marker, because the protocol says only where it begins.
+/// The whole batches in `bytes` that have offsets from `from` on. Sets the end of each `aborted`
+/// transaction to its abort marker, because the response has only its first offset.
 ///
-/// Kafka cuts the last batch off, and leaves gaps where it has compacted a log. Here an empty batch
-/// fills each gap, as in a log of annals.
+/// Kafka may send only a part of the last batch, and leaves gaps where it has compacted a log. This
+/// fills each gap with an empty batch, as in a log of annals.
 fn to_consecutive(
     mut bytes: &[u8],
     from: u64,
@@ -778,7 +787,7 @@ fn to_consecutive(
             let filler = empty_batch(next_offset..batch.base_offset());
             batches.extend_from_slice(&filler[FRAME_LEN..]);
             if BatchRef::framed(&filler).next_offset() < batch.base_offset() {
-                // One batch cannot cover this gap. The next fetch goes on in it.
+                // The gap is too large for one batch. The next fetch continues inside the gap.
                 break;
             }
         }

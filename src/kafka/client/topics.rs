@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 /// Stands for the node id of a leader that is not known.
 pub(super) const NO_LEADER: i32 = -1;
 
-/// How long a broker may take to hear of a change that another one has made.
+/// How long a metadata change may take to reach all brokers.
 const PROPAGATION_TIME: Duration = Duration::from_secs(5);
 
 /// Kafka's own topics, which [`Topics::names`] leaves out.
@@ -40,7 +40,7 @@ const HIDDEN: [&str; 3] = [
     "__share_group_state",
 ];
 
-/// A partition of one topic, and not of a later one with the same name.
+/// A partition with its topic id, which tells its topic from a later topic with the same name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Address {
     pub(super) partition: TopicPartition,
@@ -48,7 +48,7 @@ pub(super) struct Address {
 }
 
 impl Address {
-    /// The number of the partition, as requests have it.
+    /// The partition index for a request.
     pub(super) fn index(&self) -> i32 {
         to_i32(self.partition.partition)
     }
@@ -66,7 +66,7 @@ pub(super) struct Topics {
     pub(super) network: Arc<Network>,
     broker: WeakBroker,
     /// Held during a refresh, so that an older response cannot replace a newer one.
-    turn: Mutex<()>,
+    refresh_lock: Mutex<()>,
     known: Mutex<BTreeMap<Arc<str>, Known>>,
 }
 
@@ -74,18 +74,19 @@ struct Known {
     topic: Topic,
     /// By the number of the partition.
     leaders: Vec<Leader>,
-    /// Leader epochs count only within one cluster. A restored backup begins them anew.
+    /// Leader epochs are comparable only within one cluster. They restart after a backup is
+    /// restored.
     cluster_id: Option<String>,
-    /// The broker that has last described the topic. If it lacks the topic later, that is deleted.
-    /// `None`: the request may have passed a load balancer.
-    witness: Option<Endpoint>,
-    /// Since when other brokers have lacked the topic. They may not have heard of it yet.
+    /// The broker that has last described the topic. If the same broker no longer knows the topic,
+    /// it was deleted. `None`: the address may be a load balancer, so the broker is unknown.
+    described_by: Option<Endpoint>,
+    /// Since when other brokers have reported the topic as unknown. Their metadata may be behind.
     missing_since: Option<Instant>,
     /// Set while the handles of the topic are being closed.
     is_deleted: bool,
 }
 
-/// The leader of a partition, and the highest leader epoch that any broker has reported for one.
+/// The leader of a partition, and the highest epoch for which any broker has reported a leader.
 #[derive(Clone, Copy, PartialEq)]
 struct Leader {
     node: i32,
@@ -93,7 +94,7 @@ struct Leader {
 }
 
 impl Leader {
-    /// Requests take this epoch for none.
+    /// In a request, the epoch -1 turns off the broker's check of the leader epoch.
     const UNKNOWN: Self = Self {
         node: NO_LEADER,
         epoch: -1,
@@ -105,7 +106,8 @@ impl Leader {
             return;
         }
         self.node = node.max(NO_LEADER);
-        // No broker would accept an epoch in which none leads.
+        // Keep the old epoch while there is no leader. No broker would accept a request with the
+        // new epoch.
         if self.node != NO_LEADER {
             self.epoch = epoch;
         }
@@ -117,7 +119,7 @@ impl Topics {
         Arc::new(Self {
             network,
             broker,
-            turn: Mutex::default(),
+            refresh_lock: Mutex::default(),
             known: Mutex::default(),
         })
     }
@@ -171,7 +173,8 @@ impl Topics {
         self.known_leader(address).map(|it| it.node)
     }
 
-    /// The epoch of [`Topics::leader`], or -1. A broker in another epoch refuses a request with it.
+    /// The epoch of [`Topics::leader`], or -1. Requests carry it, so that a broker with a different
+    /// leader epoch refuses them.
     pub(super) fn leader_epoch(&self, address: &Address) -> i32 {
         self.known_leader(address).unwrap_or(Leader::UNKNOWN).epoch
     }
@@ -207,14 +210,14 @@ impl Topics {
         let before = leaders();
         let asked = self.refresh(names, Settings::Keep)?;
         if leaders() == before {
-            // That broker may be cut off from the others.
-            self.network.distrust(Target::Any, &asked);
+            // Nothing has changed, so this broker may be cut off from the cluster. Try another.
+            self.network.avoid_broker(Target::Any, &asked);
         }
         Ok(())
     }
 
-    /// Asks more than half of the brokers for these topics, so that one of them knows of a leader
-    /// that has replaced a broker which is cut off.
+    /// Refreshes these topics from a majority of the brokers. If a leader is cut off and was
+    /// replaced, at least one broker of the majority knows the new leader.
     pub(super) fn ask_majority(&self, names: &[Arc<str>]) -> Result<()> {
         let (nodes, started) = (self.network.nodes(), Instant::now());
         let mut count = 0;
@@ -241,7 +244,7 @@ impl Topics {
         self.refresh(&names, Settings::Read).map(drop)
     }
 
-    /// Asks a broker for these topics, once, and returns that broker.
+    /// Refreshes these topics with a single attempt. Returns the broker that has responded.
     pub(super) fn refresh(&self, names: &[Arc<str>], settings: Settings) -> Result<Endpoint> {
         self.refresh_at(Target::Any, names, settings)
     }
@@ -252,7 +255,7 @@ impl Topics {
         names: &[Arc<str>],
         settings: Settings,
     ) -> Result<Endpoint> {
-        let _turn = self.turn.lock();
+        let _guard = self.refresh_lock.lock();
         let mut metadata = self.network.metadata(target, Some(names))?;
         let (described, asked) = (std::mem::take(&mut metadata.topics), &metadata.asked);
         let mut wanted = BTreeSet::from_iter(names);
@@ -265,11 +268,11 @@ impl Topics {
             }
             match topic.error_code {
                 codes::NONE if topic.partitions.is_empty() => {}
-                codes::NONE if self.admits(&name, Some(from_uuid(topic.topic_id)), asked) => {
+                codes::NONE if self.reconcile_id(&name, Some(from_uuid(topic.topic_id)), asked) => {
                     found.push((name, topic));
                 }
                 codes::NONE => {}
-                codes::UNKNOWN_TOPIC_OR_PARTITION => drop(self.admits(&name, None, asked)),
+                codes::UNKNOWN_TOPIC_OR_PARTITION => drop(self.reconcile_id(&name, None, asked)),
                 code => result = result.and(check(code).map_err(|error| error.at(&name))),
             }
         }
@@ -283,32 +286,35 @@ impl Topics {
         result.map(|()| metadata.asked)
     }
 
-    /// Notes that the broker `asked` has this id for a name, or none. Returns `false` if that
-    /// contradicts a known topic, and the broker may just be behind.
-    fn admits(&self, name: &str, id: Option<u128>, asked: &Endpoint) -> bool {
+    /// Compares the topic id that the broker `asked` reports (`None`: unknown topic) with the
+    /// cached id, and forgets the cached topic if it was deleted.
+    ///
+    /// Returns `false` if the report has to be ignored, because the broker may only be behind.
+    fn reconcile_id(&self, name: &str, id: Option<u128>, asked: &Endpoint) -> bool {
         let mut all = self.known.lock();
         let Some(known) = all.get_mut(name).filter(|it| Some(it.topic.id()) != id) else {
             return true;
         };
         let missing_since = *known.missing_since.get_or_insert_with(Instant::now);
-        let is_deleted =
-            known.witness.as_ref() == Some(asked) || missing_since.elapsed() > PROPAGATION_TIME;
+        let is_deleted = known.described_by.as_ref() == Some(asked)
+            || missing_since.elapsed() > PROPAGATION_TIME;
         drop(all);
         if is_deleted {
             self.forget(name);
         } else {
-            // The next broker may have the topic, however long this one stays behind.
-            self.network.distrust(Target::Any, asked);
+            // This broker may stay behind for long, so ask another broker next time.
+            self.network.avoid_broker(Target::Any, asked);
         }
         is_deleted
     }
 
     fn forget(&self, name: &str) {
-        // A member that finds a closed handle asks whether its topic is deleted.
+        // Set the flag first: a group member that finds a closed handle checks `is_deleted`.
         if let Some(known) = self.known.lock().get_mut(name) {
             known.is_deleted = true;
         }
-        // Reads fail only after this, so that a consumer which they wake finds its handles closed.
+        // Close the handles before the entry is removed, which makes reads fail. A consumer that
+        // wakes up from such a read then finds its handles closed.
         if let Ok(broker) = self.broker.upgrade() {
             broker.remove_remote_topic(name, &deleted(name));
         }
@@ -357,7 +363,7 @@ impl Topics {
             topic,
             leaders,
             cluster_id: metadata.cluster_id.clone(),
-            witness: metadata.is_one_broker.then(|| metadata.asked.clone()),
+            described_by: metadata.is_one_broker.then(|| metadata.asked.clone()),
             missing_since: None,
             is_deleted: false,
         };
@@ -407,7 +413,7 @@ impl Topics {
         Ok(all)
     }
 
-    /// Drops the topics, each of which keeps the client alive.
+    /// Drops the cached topics. Each holds a reference to the client, which would never be freed.
     pub(super) fn close(&self) {
         let known = std::mem::take(&mut *self.known.lock());
         drop(known);
@@ -433,11 +439,13 @@ impl Topics {
             topics: vec![topic],
             timeout_ms: self.network.broker_timeout_ms(),
         });
-        let id = self.network.ask(Target::Any, &request, |response| {
-            let created = only(response.topics)?;
-            check_with(created.error_code, &created.error_message)?;
-            Ok(from_uuid(created.topic_id))
-        })?;
+        let id = self
+            .network
+            .call_with_retries(Target::Any, &request, |response| {
+                let created = only(response.topics)?;
+                check_with(created.error_code, &created.error_message)?;
+                Ok(from_uuid(created.topic_id))
+            })?;
         let started = Instant::now();
         let shown = self.wait_for(name, |topic| {
             let created = topic.filter(|it| it.id() == id);
@@ -445,8 +453,9 @@ impl Topics {
         })?;
         // Another client can delete the topic before this one has seen it.
         let topic = shown.ok_or_else(|| deleted(name))?;
-        // The request has left out the settings that Kafka would refuse, if they have their
-        // defaults. But a broker of annals may have other defaults.
+        // Kafka would refuse `durability` and `read_level`, so the request leaves them out if they
+        // have their default values. But a broker of annals may have other defaults, so set them
+        // now.
         let found = topic.options();
         let wanted = found
             .durability(options.durability)
@@ -478,11 +487,13 @@ impl Topics {
                 configs,
             })];
             let request = message!(IncrementalAlterConfigsRequest { resources });
-            self.network.ask(Target::Any, &request, |response| {
-                let altered = only(response.responses)?;
-                check_with(altered.error_code, &altered.error_message)
-            })?;
-            // The broker may round a value, so any change counts. Rounding may also leave none.
+            self.network
+                .call_with_retries(Target::Any, &request, |response| {
+                    let altered = only(response.responses)?;
+                    check_with(altered.error_code, &altered.error_message)
+                })?;
+            // Wait until any option has changed, because the broker may round the new value. It may
+            // even round to the old value, so limit the wait.
             let started = Instant::now();
             self.wait_for(name, |_| {
                 (topic.options() != old || started.elapsed() > PROPAGATION_TIME).then_some(())
@@ -497,10 +508,11 @@ impl Topics {
                 })],
                 timeout_ms: self.network.broker_timeout_ms(),
             });
-            self.network.ask(Target::Any, &request, |response| {
-                let grown = only(response.results)?;
-                check_with(grown.error_code, &grown.error_message)
-            })?;
+            self.network
+                .call_with_retries(Target::Any, &request, |response| {
+                    let grown = only(response.results)?;
+                    check_with(grown.error_code, &grown.error_message)
+                })?;
             self.wait_for(name, |_| {
                 (topic.partition_count() >= new.partitions).then_some(())
             })?;
@@ -516,13 +528,14 @@ impl Topics {
             })],
             timeout_ms: self.network.broker_timeout_ms(),
         });
-        self.network.ask(Target::Any, &request, |response| {
-            let deleted = only(response.responses)?;
-            check_with(deleted.error_code, &deleted.error_message)
-        })?;
+        self.network
+            .call_with_retries(Target::Any, &request, |response| {
+                let deleted = only(response.responses)?;
+                check_with(deleted.error_code, &deleted.error_message)
+            })?;
         self.wait_for(name, |_| {
-            // The topic is deleted for sure, so the first broker that lacks it is right.
-            let _turn = self.turn.lock();
+            // The deletion was acknowledged, so do not wait for `PROPAGATION_TIME`.
+            let _guard = self.refresh_lock.lock();
             let is_known = self.get(name).is_some_and(|it| it.id() == id);
             if is_known {
                 self.forget(name);

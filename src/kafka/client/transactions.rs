@@ -37,13 +37,15 @@ pub(super) struct Transactions {
     pub(super) spent_epochs: Arc<SpentEpochs>,
 }
 
-/// The producer ids and epochs of which a request may still be on its way. No request names its
-/// transaction, so that one would give old offsets to the next one of the epoch, or end it halfway.
+/// The producer ids and epochs for which a request may still be in flight.
+///
+/// Requests carry no transaction number. A delayed request could add offsets to the next
+/// transaction, or end it. So the producer needs a new epoch.
 #[derive(Default)]
 pub(super) struct SpentEpochs(Mutex<BTreeSet<(i64, i16)>>);
 
 impl SpentEpochs {
-    /// Notes the outcome of one attempt at a request, and passes it on.
+    /// Marks the epoch as spent if the outcome of `attempt` is unknown. Returns `attempt`.
     fn note(&self, producer: ProducerEpoch, attempt: Result<()>) -> Result<()> {
         attempt.inspect_err(|error| {
             if error.kind() == ErrorKind::OutcomeUnknown {
@@ -58,7 +60,8 @@ impl Transactions {
         &self.topics.network
     }
 
-    /// An abort also succeeds if the producer has no transaction to abort, unless it is fenced.
+    /// Commits or aborts. An abort also succeeds if there is no open transaction, unless the
+    /// producer is fenced or its transactional id has expired.
     fn end(&self, id: &str, producer: ProducerEpoch, outcome: Outcome) -> Result<()> {
         let request = message!(EndTxnRequest {
             transactional_id: id.into(),
@@ -67,7 +70,8 @@ impl Transactions {
             committed: outcome == Outcome::Committed,
         });
         let read = |code: i16| match check(code) {
-            // Kafka would give an id that has expired to any producer, also to a fenced one.
+            // The transactional id has expired. Even an abort must fail: `init` would go on, and
+            // Kafka gives an expired id to any producer, also to a fenced one.
             Err(error) if error.reason() == Some(Reason::UnknownTransactionalProducer) => {
                 Err(forgotten_producer())
             }
@@ -95,13 +99,15 @@ impl Transactions {
             transactional_ids: vec![id.as_str().into()]
         });
         let target = Target::Transaction(&id);
-        let state = self.network().ask(target, &request, |response| {
-            let state = only(response.transaction_states)?;
-            if state.error_code != codes::TRANSACTIONAL_ID_NOT_FOUND {
-                check(state.error_code)?;
-            }
-            Ok(state)
-        })?;
+        let state = self
+            .network()
+            .call_with_retries(target, &request, |response| {
+                let state = only(response.transaction_states)?;
+                if state.error_code != codes::TRANSACTIONAL_ID_NOT_FOUND {
+                    check(state.error_code)?;
+                }
+                Ok(state)
+            })?;
         if !UNFINISHED_STATES.contains(&&*state.transaction_state) {
             return Ok(None);
         }
@@ -152,7 +158,8 @@ impl Transactions {
                     let all = topics
                         .flat_map(|it| &it.results_by_partition)
                         .map(|it| it.partition_error_code);
-                    // If one partition is refused, the others only say that nothing was done.
+                    // If one partition is refused, the others get OPERATION_NOT_ATTEMPTED. Report
+                    // the real cause.
                     let failed = all.filter(|code| *code != codes::NONE);
                     check(
                         failed
@@ -163,7 +170,7 @@ impl Transactions {
             match self.spent_epochs.note(producer, added) {
                 Err(error) if is_unknown_topic(&error) => {
                     self.topics.find_leaders(&names)?;
-                    // Unless a topic is deleted, the coordinator has not heard of it yet.
+                    // If all topics exist, the coordinator's metadata is only behind, so retry.
                     let all_exist = names.iter().all(|name| self.topics.get(name).is_some());
                     Err(if all_exist {
                         with_kind(ErrorKind::Unavailable, &error)
@@ -220,7 +227,7 @@ impl Transactions {
             });
             spent_epochs.note(producer, added)
         };
-        // The thread of the group knows the member's epoch, and changes it only between jobs.
+        // Commit on the group's thread, so that no heartbeat changes the member epoch meanwhile.
         let link = self.groups.link(&commit.group)?;
         link.begin(move |worker| worker.commit_in_transaction(commit, send))
             .wait()
@@ -235,8 +242,9 @@ impl TransactionBackend for Transactions {
         timeout: Duration,
         current: Option<ProducerEpoch>,
     ) -> Result<ProducerEpoch> {
-        // Kafka aborts an open transaction for a new epoch, whoever asks, and fences its producer.
-        // So the caller has to end its own first, and must not ask if it has a successor.
+        // InitProducerId aborts the open transaction of this id and fences its producer, even if
+        // the sender is an older producer. So abort with the current epoch first. That fails if a
+        // newer producer has taken over, which then stays undisturbed.
         if let Some(producer) = current {
             self.end(id, producer, Outcome::Aborted)?;
         }
@@ -246,12 +254,12 @@ impl TransactionBackend for Transactions {
             producer_id: current.map_or(-1, |it| it.id),
             producer_epoch: current.map_or(-1, |it| it.epoch),
         });
-        let producer = self
-            .network()
-            .ask(Target::Transaction(id), &request, |response| {
-                check(response.error_code)?;
-                to_producer(response.producer_id, response.producer_epoch)
-            })?;
+        let producer =
+            self.network()
+                .call_with_retries(Target::Transaction(id), &request, |response| {
+                    check(response.error_code)?;
+                    to_producer(response.producer_id, response.producer_epoch)
+                })?;
         if let Some(old) = current {
             self.spent_epochs.0.lock().remove(&(old.id, old.epoch));
         }
@@ -259,14 +267,15 @@ impl TransactionBackend for Transactions {
         Ok(producer)
     }
 
-    /// Only the next request can tell whether the producer is fenced.
+    /// Checks only for a spent epoch. A producer learns that it is fenced from its next request.
     fn is_current(&self, holder: Holder<'_>) -> Result<bool> {
         let ProducerEpoch { id, epoch } = holder.producer;
         Ok(!self.spent_epochs.0.lock().contains(&(id, epoch)))
     }
 
-    /// The protocol has one code for a successor and for a timeout. But after a timeout, a broker of
-    /// annals lets the producer abort. Apache Kafka fences the producer in both cases.
+    /// The protocol has the same error code for a producer that was replaced and for a transaction
+    /// that has timed out. An abort tells them apart, because annals accepts it after a timeout.
+    /// Apache Kafka fences the producer in both cases.
     fn is_replaced(&self, holder: Holder<'_>) -> bool {
         let aborted = self.end(holder.id, holder.producer, Outcome::Aborted);
         aborted.is_err_and(|error| error.kind() == ErrorKind::Fenced)
@@ -286,7 +295,8 @@ impl TransactionBackend for Transactions {
             .try_for_each(|commit| self.add_offsets(holder, commit))
     }
 
-    /// The leader asks the coordinator itself.
+    /// No condition is needed, because the partition's leader verifies the transaction with the
+    /// coordinator.
     fn condition(&self, _: Holder<'_>, _: &TopicPartition) -> Result<Condition> {
         Ok(Condition::None)
     }
