@@ -1,14 +1,16 @@
 //! Appends the batches of a task to one partition, in order and without a gap.
 //!
-//! In a cluster, a member that has lost a task may not know it yet. Two rules keep it harmless:
+//! In a cluster, a member that has lost a task may not know it yet. Two rules keep such a member
+//! from doing harm:
 //!
-//! - A batch of a checkpoint is only stored where its task expects the log to end. So all
-//!   checkpoints form one chain, whoever writes them.
-//! - A batch of results carries the number of its first result, and a partition drops numbers that
-//!   it has passed. The checkpoint fixes the batches, so all members send the same ones.
+//! - A batch of a checkpoint is stored only if the log ends where the task expects. So all
+//!   checkpoints form one chain, whichever member writes them.
+//! - A batch of results carries the number of its first result, and a partition drops a batch whose
+//!   number it has already passed. The checkpoint contains the batches, so all members send
+//!   identical batches.
 //!
-//! Both rules need each batch to be stored before the next one is sent. Otherwise the second could
-//! take the place of a first one that has failed.
+//! Both rules need each batch to be stored before the next batch is sent. Otherwise a later batch
+//! could take the place of a batch that has failed.
 
 use crate::broker::partition::{Condition, Partition};
 use crate::record::{Batch, BatchProducer, Compression, SealedBatch};
@@ -136,7 +138,7 @@ impl Appender {
     }
 }
 
-/// The error of a task whose checkpoints another member has continued.
+/// The error for a task whose changelog another member has written to.
 pub(super) fn taken_over(changelog: &Partition) -> Error {
     error!(Fenced, "another member has written to {}", changelog.id())
 }

@@ -10,7 +10,8 @@
 //!
 //! Results are sent when their checkpoint is durable. After a crash, the last checkpoint says which
 //! results should be there. Records after it are truncated. That is safe, because none of their
-//! results were sent. A cluster cannot truncate, so there the task writes a snapshot behind them.
+//! results were sent. A cluster cannot truncate, so there the task writes a snapshot after those
+//! records.
 //!
 //! From time to time, the task writes a *snapshot*, a checkpoint with all states. Then the older
 //! checkpoints are deleted.
@@ -32,7 +33,8 @@ const TIMER_HEADER: &str = "annals.timer";
 /// A snapshot is due when the log is this many times as large as the last snapshot, plus some
 /// slack.
 const SNAPSHOT_FACTOR: u64 = 4;
-/// Results and replaced states are erased after this time, because the user may have deleted them.
+/// Results and replaced states are erased after this time, because they may contain data that the
+/// user has deleted.
 const OUTDATED_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) struct Changelog {
@@ -67,7 +69,8 @@ pub(super) struct StoredResults {
 }
 
 impl Changelog {
-    /// Reads the last checkpoint and the states, and truncates an unfinished checkpoint.
+    /// Reads the last checkpoint and the states. Truncates an unfinished checkpoint, except in a
+    /// cluster.
     ///
     /// # Errors
     /// `Corrupt` if a part of the checkpoints is missing. `Unsupported` if the program cannot read
@@ -165,8 +168,8 @@ impl Changelog {
         &self.last
     }
 
-    /// Whether an unfinished checkpoint follows the last one. Then the next one has to be a
-    /// snapshot, so that no restore reads those records.
+    /// Whether the log ends with an unfinished checkpoint. Then the next checkpoint has to be a
+    /// snapshot, so that no restore reads the unfinished records.
     pub(super) fn has_unfinished(&self) -> bool {
         self.next_start != self.last.end
     }
@@ -233,8 +236,8 @@ impl Changelog {
         self.outdated_since.map(|since| since + OUTDATED_AGE_MAX)
     }
 
-    /// Writes all states into a new file, and deletes the old files. All results must have been
-    /// sent.
+    /// Writes a checkpoint with all states, and deletes the older checkpoints. All results must
+    /// have been sent.
     pub(super) fn snapshot<S: State>(
         &mut self,
         store: &mut Store<S>,
@@ -290,7 +293,7 @@ fn missing(log: &Partition, offset: u64) -> Error {
     )
 }
 
-fn foreign(record: &RecordRef<'_>) -> Error {
+fn unexpected_record(record: &RecordRef<'_>) -> Error {
     error!(
         Corrupt,
         "{} at offset {}: this record is not part of a checkpoint",
@@ -305,7 +308,7 @@ fn parse_timer(record: &RecordRef<'_>) -> Result<Option<Timestamp>> {
     };
     let millis = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
     Ok(Some(Timestamp::from_millis(
-        millis.ok_or_else(|| foreign(record))?,
+        millis.ok_or_else(|| unexpected_record(record))?,
     )))
 }
 
@@ -321,7 +324,7 @@ fn add_results(record: &RecordRef<'_>, all: &mut Vec<StoredResults>) -> Result<(
             batches: vec![Records::from_encoded(record.value())?],
         })
     };
-    let results = parse().ok_or_else(|| foreign(record))?;
+    let results = parse().ok_or_else(|| unexpected_record(record))?;
     match all.last_mut() {
         Some(last) if last.topic == results.topic && last.partition == results.partition => {
             last.batches.extend(results.batches);

@@ -32,7 +32,7 @@ impl KeySample {
         self.add(key, partition, None);
     }
 
-    /// Returns an error if the key of this record is known from another partition of another input.
+    /// Returns an error if another input, or a stored state, has this key in a different partition.
     pub(super) fn add_record(&mut self, record: &RecordRef<'_>, input: usize) -> Option<Error> {
         let key = record.key()?;
         let other = self.add(key, record.partition(), Some(input))?;

@@ -14,7 +14,8 @@ pub(super) fn encode(state: &impl Serialize, bytes: &mut Vec<u8>) -> Result<(), 
     Ok(ciborium::into_writer(state, bytes)?)
 }
 
-/// Whether a state has this encoding. `scratch` has the same length, so a long state fails early.
+/// Whether a state has this encoding. `scratch` is as long as `bytes`, so the encoding of a longer
+/// state stops early.
 pub(super) fn is_encoded_as(state: &impl Serialize, bytes: &[u8], scratch: &mut [u8]) -> bool {
     let mut rest = &mut *scratch;
     ciborium::into_writer(state, &mut rest).is_ok() && rest.is_empty() && scratch == bytes
@@ -98,28 +99,29 @@ fn for_each_leaf(state: &Value, visit: &mut dyn FnMut(u64, Option<&str>)) -> Res
 /// As a serializer, it walks through a state and returns whether the state is encoded as null.
 pub(super) struct Shapes {
     bits: [u64; 64],
-    has_news: bool,
+    has_new_shape: bool,
 }
 
 impl Default for Shapes {
     fn default() -> Self {
         Self {
             bits: [0; 64],
-            has_news: true,
+            has_new_shape: true,
         }
     }
 }
 
 impl Shapes {
-    /// Returns whether a state has a part of a kind that no earlier one had.
+    /// Returns whether a state has a field, variant or type that no earlier state had.
     ///
     /// Fails for a value such as `Some(None)` or `Some(())`, which would come back as `None`.
     pub(super) fn check(&mut self, state: &impl Serialize) -> Result<bool, BoxError> {
         state.serialize(&mut *self)?;
-        Ok(std::mem::take(&mut self.has_news))
+        Ok(std::mem::take(&mut self.has_new_shape))
     }
 
-    /// Walks through a part. Names are constants, so their addresses tell them apart.
+    /// Visits a field, element or variant. Names are constants, so hashing their addresses is
+    /// enough.
     #[inline]
     fn part<T: Serialize + ?Sized>(
         &mut self,
@@ -129,7 +131,7 @@ impl Shapes {
         let addresses = name.as_ptr().addr().rotate_left(16) ^ type_name::<T>().as_ptr().addr();
         let hash = ((addresses as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 52) as usize;
         let (word, bit) = (&mut self.bits[hash / 64], 1 << (hash % 64));
-        self.has_news |= *word & bit == 0;
+        self.has_new_shape |= *word & bit == 0;
         *word |= bit;
         part.serialize(self)
     }

@@ -1,14 +1,14 @@
-//! The inputs of one task, merged into the order of a plain loop.
+//! The inputs of one task, merged in the order of event time, as a single loop would handle them.
 //!
 //! A partition that only the user writes to is one ordered *sequence* of records. A partition that
 //! another process writes to is a mix of sequences, one for each task of that process, and one for
 //! all other records. The merge always takes the earliest first record of all sequences.
 //!
-//! A sequence that has no buffered record has a *bound*: it will deliver no earlier record. The
-//! merge waits at the earliest bound. Each sequence has its own position. So records that are held
-//! back need not be stored or kept in memory: a sequence that falls behind reads them again.
+//! A sequence that has no buffered record has a *bound*: the earliest moment that its next record
+//! can have. The merge waits at the earliest bound. Each sequence has its own position in the log.
+//! So records that are held back need not stay in memory: their sequence can read them again.
 
-use super::operator::{Arrival, Functions, OnError, guard};
+use super::operator::{Arrival, Functions, OnError, catch_failure};
 use super::report::{Incident, Incidents};
 use super::{EventTime, Settings};
 use crate::broker::partition::{Partition, Reader};
@@ -33,9 +33,9 @@ const BUFFERED_BYTES_MAX: usize = 48 << 20;
 const RECORD_OVERHEAD: usize = 96;
 /// The most following records that are compared with a record whose time jumps ahead.
 const LOOK_AHEAD_MAX: usize = 64;
-/// A record that is ahead of the clock keeps its place in the order, unless it is more than this
-/// ahead of both the clock and the previous record. A series of wrong times would otherwise block
-/// all records after them.
+/// A record that is ahead of the clock is still merged by its time, unless it is more than this
+/// ahead of both the clock and the previous record. Then it is handled at once, because a series of
+/// wrong times would block all records after them.
 const ORDERED_JUMP_MAX: Duration = Duration::from_secs(3600);
 /// With more sequences than this, a read has at most [`SMALL_READ_COUNT`] records, so that one read
 /// for each sequence fits into memory.
@@ -77,7 +77,7 @@ struct Item {
     index: usize,
     /// The event time. `None`: the user's `event_time` function has failed.
     time: Option<Timestamp>,
-    /// The moment in the source header, in the sequences of a writer.
+    /// The moment in the source header. It is used only in the sequences of an upstream process.
     moment: Moment,
 }
 
@@ -151,7 +151,7 @@ impl Sequence {
         let (now, skew_max) = (turn.now, turn.settings.clock_skew_max);
         let time_max = now + skew_max;
         if self.is_jump(time, skew_max)
-            && let Some(earliest) = self.contradiction(time - skew_max)
+            && let Some(earliest) = self.earlier_following_time(time - skew_max)
         {
             if earliest > time_max {
                 return Arrival::WITHOUT_TIME;
@@ -185,12 +185,13 @@ impl Sequence {
         }
     }
 
-    /// The earliest time of the following records, if they are before `time` without being late.
+    /// If the following records show that `time` is too far ahead, returns the earliest of their
+    /// times. Late records are ignored.
     ///
     /// In a backlog, the clock may already have passed a wrong time, so only the following records
-    /// reveal it. The nearest ones decide by majority: distant records are later in any case, and a
-    /// single record may itself be the wrong one.
-    fn contradiction(&self, time: Timestamp) -> Option<Timestamp> {
+    /// reveal it. The nearest records decide by majority: distant records are later anyway, and a
+    /// single following record may itself have a wrong time.
+    fn earlier_following_time(&self, time: Timestamp) -> Option<Timestamp> {
         let in_time = || {
             self.following_times()
                 .filter(|following| Some(*following) >= self.latest)
@@ -268,7 +269,7 @@ pub(super) struct Input {
     /// See [`InputPosition::stopped_at`].
     stopped_at: Option<u64>,
     /// The highest offset that reads have reached, and the number of offsets without a record that
-    /// they have passed since the last report.
+    /// reads have skipped since the last turn.
     read_end: u64,
     gap_count: u64,
     /// There was a read in this turn.
@@ -341,7 +342,7 @@ impl Input {
     }
 
     /// Copies the frontiers from the outlook, and gives each task of a new writer a sequence.
-    fn follow(&mut self, outlook: &Outlook) -> Result<()> {
+    fn apply_outlook(&mut self, outlook: &Outlook) -> Result<()> {
         self.log.check_not_closed()?;
         let topic = self.topic().clone();
         let writers = outlook.writers.iter();
@@ -352,7 +353,8 @@ impl Input {
                 .get(&writer.name)
                 .map_or(0, |range| range.len());
             if known_count < writer.frontiers.len() {
-                // Until now, records of these tasks have belonged to the first sequence.
+                // Until now, records of these tasks have belonged to the first sequence. So the new
+                // sequences begin at its position.
                 let mut position = self.position();
                 let offsets = position.writers.entry(writer.name.clone()).or_default();
                 offsets.resize(writer.frontiers.len(), position.others);
@@ -536,7 +538,7 @@ impl Input {
         event_time: Option<&EventTime>,
     ) -> Vec<Vec<Item>> {
         let time_of = |record: &RecordRef<'_>| match event_time {
-            Some(event_time) => guard(|| event_time(record)).ok(),
+            Some(event_time) => catch_failure(|| event_time(record)).ok(),
             None => Some(record.timestamp()),
         };
         if self.writers.is_empty() {
@@ -621,7 +623,7 @@ pub(super) enum Next {
     Record(Place, Arrival),
     /// Wait. No record that is still to come has a moment before this one.
     Wait(Moment),
-    /// Ask again: more records were read.
+    /// More records were read. Call [`Inputs::next`] again.
     Continue,
     /// End the turn: the next record was stored after the outlook was taken.
     Outdated,
@@ -656,7 +658,7 @@ impl Inputs {
     pub(super) fn begin_turn(&mut self, outlook: &Outlook) -> Result<()> {
         self.0
             .iter_mut()
-            .try_for_each(|input| input.follow(outlook))
+            .try_for_each(|input| input.apply_outlook(outlook))
     }
 
     /// Frees records if the process holds too many, beginning with those that are needed last.
@@ -667,7 +669,8 @@ impl Inputs {
             let is_too_much = || input.buffered.0.load(Relaxed) > BUFFERED_BYTES_MAX;
             if is_too_much() {
                 let sequences = input.sequences.iter_mut();
-                // Without a head, the next turn would have to read the sequence just to find it.
+                // Evict only sequences whose head is known. Otherwise the next turn would read the
+                // records again just to find the head.
                 let mut sequences: Vec<_> = sequences.filter(|one| one.head.is_some()).collect();
                 sequences.sort_by_key(|sequence| sequence.head.map(|head| head.moment));
                 while let Some(last) = sequences.pop().filter(|_| is_too_much()) {
@@ -695,9 +698,10 @@ impl Inputs {
                     input.find_head(index, turn)?;
                 }
                 let bound = input.bound(index);
-                // A record can have the very last moment, too.
-                let is_only_one = earliest.1.is_none() && input.sequences[index].head.is_some();
-                if bound < earliest.0 || is_only_one {
+                // A record's moment can equal `Moment::END`, so `<` alone would never choose it.
+                let is_first_candidate =
+                    earliest.1.is_none() && input.sequences[index].head.is_some();
+                if bound < earliest.0 || is_first_candidate {
                     let place = Place {
                         input: input_index,
                         sequence: index,
@@ -749,7 +753,7 @@ impl Inputs {
         self.0.iter().any(|input| input.lacks_records)
     }
 
-    /// An input whose topic replaces the event times of an earlier process, if there is one.
+    /// Finds an input that overwrites the event times of an upstream process with the append time.
     pub(super) fn restamped_input(&self) -> Option<&Input> {
         let mut written = self.0.iter().filter(|input| !input.writers.is_empty());
         written.find(|input| input.log.settings().timestamps == TimestampSource::Append)
@@ -799,7 +803,8 @@ impl Inputs {
     /// Whether records were appended since the last turn. If not, `waker` is called when they are.
     pub(super) fn poll_appended(&self, waker: &Waker) -> bool {
         self.0.iter().any(|input| {
-            // A partition that has stopped gets no records. Reading what it has reports its error.
+            // Ignore the error of a failed partition. It gets no more records, and a read of its
+            // remaining records reports the error.
             let appended = input
                 .log
                 .poll_readable(input.end, Durability::Written, waker);

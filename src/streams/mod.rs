@@ -167,11 +167,11 @@ impl ProcessOptions {
 
     /// Declares in advance all topics that the process sends to.
     ///
-    /// A process that reads such a topic waits for this one, so that its records stay in order.
-    /// annals learns the topics from the first results. Declare them here if the reading process
-    /// may be handling records before the first result arrives. That can happen if the reader has
-    /// other inputs, or if the topic has other writers. This also lets annals forget the topics of
-    /// an earlier version of the program.
+    /// A downstream process that reads such a topic waits for this process, so that it gets its
+    /// records in order. annals learns the topics from the first results. Declare them here if the
+    /// downstream process may be handling records before the first result arrives. That can happen
+    /// if it has other inputs, or if the topic has other writers. This also lets annals forget the
+    /// topics of an earlier version of the program.
     #[must_use]
     pub fn to<N: Into<String>>(mut self, topics: impl IntoIterator<Item = N>) -> Self {
         self.settings.outputs = topics.into_iter().map(Into::into).collect();
@@ -215,8 +215,9 @@ impl ProcessOptions {
         ///
         /// The default is not to wait. The time of the process, its *watermark*, is the latest
         /// event time of any of its partitions, minus this duration. Choose it as large as your
-        /// records can be out of order, also between partitions. A producer's `linger` needs no
-        /// grace, because the process waits for lingering batches.
+        /// records can be out of order, also between partitions. The process waits for batches that
+        /// linger in a producer of the same broker, except in a cluster. There, add the producers'
+        /// `linger`.
         #[doc(alias = "allowed_lateness")]
         #[doc(alias = "watermark")]
         grace: Duration => settings.grace;
@@ -240,8 +241,8 @@ impl ProcessOptions {
         /// How long results wait for a checkpoint.
         ///
         /// The default is 100 milliseconds. Each checkpoint syncs one file for each partition that
-        /// was read, and one for each that got results. After a crash, the work since the last one
-        /// is done again.
+        /// was read, and one for each partition that got results. After a crash, the work since the
+        /// last checkpoint is repeated.
         #[doc(alias = "commit.interval.ms")]
         checkpoint_every: Duration => settings.checkpoint_every;
     }
@@ -269,7 +270,7 @@ impl ProcessOptions {
     ///   plain consumers use its group.
     /// - `NotFound`: an input does not exist.
     /// - `Corrupt`: the topic with the checkpoints is gone, or was replaced.
-    /// - `Unsupported`: the broker is only connected to others.
+    /// - `Unsupported`: the broker is a client of remote brokers, and has no data directory.
     /// - `Unavailable`, `OutcomeUnknown`: most brokers of a cluster do not respond.
     pub fn build<'f, S, F, R>(self, function: F) -> Result<Process<'f, S>>
     where
@@ -347,8 +348,9 @@ impl Settings {
         Ok(inputs)
     }
 
-    /// Deletes the empty topic of checkpoints that a crash has left before the process was defined,
-    /// if the inputs have gained partitions since.
+    /// Deletes an unused checkpoint topic that has fewer partitions than the inputs. A crash can
+    /// leave such a topic before the process is defined, and the inputs can gain partitions
+    /// afterwards.
     fn discard_unfit_checkpoints(&self) -> Result<()> {
         let name = checkpoints_topic(&self.name);
         let count = self
@@ -450,8 +452,8 @@ impl Settings {
 
 /// Gives the topic with the checkpoints at least `count` partitions, and the options that it needs.
 fn prepare_checkpoints(broker: &Broker, checkpoints: &Topic, count: u32) -> Result<()> {
-    /// The replicas of a cluster cannot begin a file at each snapshot. So they erase the outdated
-    /// checkpoints from their first file within this time.
+    /// The replicas of a cluster cannot roll a segment at each snapshot. So compaction erases the
+    /// outdated checkpoints from their first segment within this time.
     const ERASURE_LAG: Duration = Duration::from_secs(3600);
     broker.alter_internal(checkpoints, |old| {
         let new = old.partitions(old.partitions.max(count));
@@ -465,8 +467,9 @@ fn prepare_checkpoints(broker: &Broker, checkpoints: &Topic, count: u32) -> Resu
 
 /// Gives all partitions with the same number to the same member, and moves as few as possible.
 ///
-/// The inputs are part of the name, so the group refuses a member with other inputs. That member
-/// would get a partition of its new input at once, and write to the checkpoints of another member.
+/// The assignor's name contains the inputs, so the group refuses a member with other inputs. Such a
+/// member would get a partition of its new input at once, and write to the checkpoints of another
+/// member.
 fn by_number(inputs: &[String]) -> Assignor {
     let mut inputs = inputs.to_vec();
     inputs.sort_unstable();

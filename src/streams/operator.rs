@@ -1,4 +1,4 @@
-//! The user's functions, and the rules by which records and time call them.
+//! The user's functions, and the rules for calling them for records, timers and ticks.
 //!
 //! Nothing here knows of partitions or checkpoints, so a process and a test driver share it.
 
@@ -101,7 +101,9 @@ impl From<Error> for Failure {
 
 /// Calls a function of the user. The caller adds the location to the error.
 #[inline]
-pub(super) fn guard<T>(function: impl FnOnce() -> Result<T, BoxError>) -> Result<T, Failure> {
+pub(super) fn catch_failure<T>(
+    function: impl FnOnce() -> Result<T, BoxError>,
+) -> Result<T, Failure> {
     match catch_unwind(AssertUnwindSafe(function)) {
         Ok(Ok(value)) => Ok(value),
         Ok(Err(cause)) => Err(Failure::returned(cause)),
@@ -178,7 +180,7 @@ pub(super) struct Functions<'f, S> {
     on_timer: Option<Box<TimeFunction<'f, S>>>,
     /// With its interval in milliseconds.
     on_time: Option<(i64, Box<TimeFunction<'f, S>>)>,
-    /// If the state decides when its key's timer is due, this function says when.
+    /// Computes a key's timer from its state. Windows use this instead of `set_timer`.
     timer_of: Option<fn(&S) -> Option<Timestamp>>,
     on_error: OnError,
     /// Copies a state before each record, unless a failure stops the partition anyway.
@@ -277,7 +279,7 @@ fn boxed<'f, S, R: Outcome>(
     Box::new(move |key, state, now, output| function(key, state, now, output).into_result())
 }
 
-/// A record's place in time, as its input has judged it.
+/// How a record affects event time and the merge order. Its input decides this.
 #[derive(Clone, Copy)]
 pub(super) struct Arrival {
     /// The event time to which the record moves the task, if any.
@@ -372,7 +374,7 @@ impl<S: State> Operator<S> {
         }
     }
 
-    /// The moment of the first work that needs no record.
+    /// The moment of the next timer or tick.
     pub(super) fn next_timer(&mut self, functions: &Functions<'_, S>) -> Option<Moment> {
         let (Due::Tick(time) | Due::Timer(time, _)) =
             self.due(Some(Moment::END.time), functions)?;
@@ -463,7 +465,7 @@ impl<S: State> Operator<S> {
         let now = self.time.watermark.expect("the time has advanced");
         let (key, state, timer) = self.store.touch(index);
         let mut output = Output::new(sink, now, self.time.moment, is_late, timer);
-        let called = guard(|| function(key, state, now, &mut output));
+        let called = catch_failure(|| function(key, state, now, &mut output));
         let timer = output
             .finish(called)
             .map_err(|failure| failure.at(timer_place(key, now)))?;
@@ -497,7 +499,7 @@ impl<S: State> Operator<S> {
         let moment = self.time.moment;
         let mut output = Output::new(sink.reborrow(), event_time, moment, is_late, old_timer);
         let called = record.with_timestamp(event_time, |record| {
-            guard(|| (functions.on_record)(state, record, &mut output))
+            catch_failure(|| (functions.on_record)(state, record, &mut output))
         });
         if output.timer != old_timer && functions.on_timer.is_none() {
             let error = error!(
@@ -507,9 +509,10 @@ impl<S: State> Operator<S> {
             return Err(Failure::returned(error.into()).at_record(record));
         }
         let mut outcome = output.finish(called);
-        // To check a growing state after each record takes quadratic time. So a large state is left
-        // to the checkpoint, whose error names its key. But to skip a record, it has to be found,
-        // and such a policy copies the whole state for each record anyway.
+        // Checking a growing state after each record takes quadratic time. So a large state is
+        // checked only at the checkpoint, whose error names the key. The exception is a policy that
+        // skips failed records: it has to know the record, and clones the whole state for each
+        // record anyway.
         if functions.checks_states && outcome.is_ok() && (old_state.is_some() || is_small(state)) {
             let checked = check(key, state, &mut self.checked_bytes);
             outcome = checked

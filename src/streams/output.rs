@@ -119,7 +119,7 @@ impl Outbox {
         }
     }
 
-    /// What [`Source::task`](crate::broker::topology::headers::Source::task) is for the results of this outbox.
+    /// `PROCESS PARTITION`: the part of the source header that identifies this task.
     pub(super) fn task(&self) -> &[u8] {
         &self.source[..self.source_prefix_len - 1]
     }
@@ -355,8 +355,8 @@ impl<'a> Output<'a> {
         called.map(|()| self.timer)
     }
 
-    /// Sends the dead letter of a record. The headers of annals do not count in a result, so the
-    /// letter is only changed if its topic refuses it all the same.
+    /// Sends the dead letter of a record. The size limit of a result ignores the `annals.` headers,
+    /// so the letter usually fits. If the topic refuses it, it is shortened or given a key.
     pub(super) fn send_dead_letter(&mut self, topic: &str, record: &RecordRef<'_>, reason: &str) {
         let Err(error) = self.try_send(topic, dead_letter(record, reason)) else {
             return;
@@ -373,8 +373,8 @@ impl<'a> Output<'a> {
     /// Sends a record to an existing topic, to the partition of its key.
     ///
     /// The topic is a [`Topic`] or its name. Without a key, the record goes to the partition with
-    /// the number of the input partition. Without a timestamp, it gets the event time of the record
-    /// that the function handles, or the time of the timer.
+    /// the number of the input partition, modulo the topic's partition count. Without a timestamp,
+    /// it gets the event time of the record that the function handles, or the time of the timer.
     ///
     /// If the topic refuses the record, the call of the function fails as if it had returned the
     /// error of [`try_send`](Self::try_send).
@@ -414,7 +414,8 @@ impl<'a> Output<'a> {
     /// # Errors
     /// - `NotFound`: there is no such topic.
     /// - `TooLarge`: key, value and headers together exceed its `batch_bytes_max`.
-    /// - `InvalidInput`: it is compacted and the record has no key, or it belongs to annals.
+    /// - `InvalidInput`: the topic is compacted and the record has no key, or the topic is
+    ///   internal.
     pub fn try_send(
         &mut self,
         topic: &(impl AsRef<str> + ?Sized),
@@ -467,12 +468,12 @@ impl<'a> Output<'a> {
         self.timer = None;
     }
 
-    /// Whether the record, or the window, comes after its time has passed.
+    /// Whether the record or window is late: its event time is before the watermark.
     ///
     /// Timers up to a later time may have fired already, or later records have been handled. A
-    /// window is late if it was opened by late records. It may have been sent before, and now has
-    /// only these records. [`grace`](super::ProcessOptions::grace) delays timers and windows for
-    /// such records.
+    /// window is late if it was opened by late records. The same window may have been sent before,
+    /// and now contains only the late records. [`grace`](super::ProcessOptions::grace) delays
+    /// timers and windows for such records.
     ///
     #[doc = example!(seconds)]
     /// let mut test = TestDriver::new(|_: &mut (), click, output| {

@@ -34,7 +34,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// How often a waiting member checks an input that may still lack records that were sent.
 const INCOMPLETE_INPUT_DELAY: Duration = Duration::from_millis(20);
 
-/// How often a member that depends on the progress of other tasks looks for that of other brokers.
+/// In a cluster, how often a waiting member checks the progress of tasks on other brokers.
 const OTHER_BROKERS_DELAY: Duration = Duration::from_millis(100);
 
 /// Calls a function for each record, and sends the results exactly once.
@@ -66,9 +66,9 @@ pub struct Process<'f, S> {
     is_started: bool,
     /// By the broker's monotonic clock.
     checkpoint_due: Duration,
-    /// A checkpoint of all tasks has begun or is wanted. It is finished before any other work.
+    /// A checkpoint of all tasks is in progress or due. It is finished before any other work.
     is_saving: bool,
-    /// The records that no poll has counted yet.
+    /// The number of handled records that no poll has reported yet.
     record_count: usize,
     /// The errors that the next polls return.
     failures: VecDeque<Failure>,
@@ -82,13 +82,14 @@ pub struct Process<'f, S> {
 struct Shared<S> {
     broker: Broker,
     common: Arc<Common>,
-    /// The tasks that the first member has loaded to check their states, until a member opens them.
+    /// The first member restores all partitions to check their states. Each stays here until a
+    /// member opens its task, so that it is not read twice.
     restored: Mutex<Option<BTreeMap<u32, Restored<S>>>>,
 }
 
 impl<S> Drop for Shared<S> {
     fn drop(&mut self) {
-        // A join may have waited to see where this process sends to.
+        // Wake the joins that wait for this process as a possible writer of their inputs.
         if self.broker.check().is_ok() {
             self.broker.topology().changes.increment();
         }
@@ -101,8 +102,8 @@ struct Slot<S> {
     task: Option<Task<S>>,
     /// Why the task is not open.
     error: Option<Error>,
-    /// After a stop, the fault lasts until the task has stored a checkpoint or caught up. A retry
-    /// alone does not end it.
+    /// After a failure, the health stays bad until the task has stored a checkpoint or caught up.
+    /// Opening the task again is not enough.
     health: Arc<Monitor>,
     retry_at: Duration,
     retry_delay: Duration,
@@ -167,8 +168,8 @@ impl Membership {
             .group(&*settings.name)
             .for_process()
             .subscribe(settings.inputs.iter().map(String::as_str))
-            // A member keeps its partitions however long it works. Only in a cluster it can lose
-            // them, when its broker does not respond.
+            // A member keeps its partitions however long the function runs. It can lose them only
+            // in a cluster, when its broker does not respond.
             .poll_interval_max(Duration::MAX)
             .assignor(by_number(&settings.inputs))
             .on_rebalance(note_change)
@@ -357,9 +358,10 @@ impl<'f, S: State> Process<'f, S> {
 
     /// What happens to a record for which the function fails or panics.
     ///
-    /// The default is [`OnError::Stop`]. Otherwise the record leaves no trace: its results are not
-    /// sent, and its key gets back the state that it had. For that, the state is cloned before each
-    /// record. The process then also continues if records were deleted before it has read them.
+    /// The default is [`OnError::Stop`]. With any other policy, the record has no effect: its
+    /// results are not sent, and its key gets back the state that it had. For that, the state is
+    /// cloned before each record. The process then also continues if records were deleted before it
+    /// has read them.
     #[must_use]
     pub fn on_error(mut self, on_error: OnError) -> Self
     where
@@ -371,8 +373,9 @@ impl<'f, S: State> Process<'f, S> {
 
     /// Converts the states that version `version` of the program has stored.
     ///
-    /// States begin at version 0. The program's own version is the one after the last that it can
-    /// migrate. The converted states are stored at once, so older programs are refused afterwards.
+    /// States begin at version 0. The program's own version is the highest `version` that it
+    /// migrates, plus one. The converted states are stored at once, so older programs are refused
+    /// afterwards.
     ///
     #[doc = example!(orders)]
     /// let options = broker.process("sum").from(["orders"]);
@@ -416,10 +419,10 @@ impl<'f, S: State> Process<'f, S> {
     ///   the record, and the partition stops at its last checkpoint.
     /// - `OutOfRange`: records were deleted before they were handled, or an input was truncated.
     /// - `Unsupported`: the stored states do not fit the program. No partition runs.
-    /// - `InvalidInput`: an input has gained partitions or was created again. Or the inputs have a
-    ///   key in different partitions, which stops nothing.
+    /// - `InvalidInput`: an input has gained partitions or was created again. Also if two inputs
+    ///   have the same key in different partitions, but that stops no partition.
     /// - `OutcomeUnknown`: after a crash, results may be sent twice, because their topic has
-    ///   deleted records meanwhile. This stops nothing.
+    ///   deleted records meanwhile. This stops no partition.
     /// - `Unavailable`, `OutcomeUnknown`: most brokers of a cluster have not responded for 30
     ///   seconds. A poll waits for them that long, whatever its timeout is.
     /// - `Corrupt`, `NoSpace`, `Io`, `Poisoned`, `NotFound`, `Closed`: as for reads and appends.
@@ -450,10 +453,10 @@ impl<'f, S: State> Process<'f, S> {
 
     /// Like [`poll`](Self::poll), in async code on any runtime.
     ///
-    /// Dropping the future loses nothing. Other tasks can run at least once in each call, and while
-    /// a checkpoint waits for the disk. The function, reads, and the rare writing of all states run
-    /// on the calling thread. In a cluster, so do a rebalance and a few round trips to the leaders.
-    /// The broker's clock measures the timeout.
+    /// Dropping the future loses nothing. Each call yields to the runtime at least once, and also
+    /// while a checkpoint waits for the disk. The function, reads, and the rare snapshots of all
+    /// states block the calling thread. In a cluster, so do a rebalance and a few round trips to
+    /// the leaders. The broker's clock measures the timeout.
     ///
     #[doc = example!(process)]
     /// async fn run(broker: Broker) -> Result<()> {
@@ -559,7 +562,8 @@ impl<'f, S: State> Process<'f, S> {
     /// this name resumes at an earlier checkpoint.
     pub fn close(mut self) -> Result<()> {
         self.settings.broker.check_process()?;
-        // No record is handled again now, so a state that cannot be stored is reported as such.
+        // Report a state that cannot be stored at once. Without this flag, `begin_checkpoint` would
+        // reopen the task to search for the record.
         self.functions.checks_states = true;
         self.save(None);
         self.for_each_task(|task, functions| task.erase_outdated(functions));
@@ -667,13 +671,14 @@ impl<'f, S: State> Process<'f, S> {
             for partition in 0..checkpoints.partition_count() {
                 let log = checkpoints.partition(partition);
                 match log.and_then(|log| Changelog::restore(log, &self.migrations)) {
-                    // Members on other brokers may store later checkpoints before this one is used.
+                    // In a cluster, do not cache the states: a member on another broker may store a
+                    // later checkpoint before the task is opened here.
                     Ok(_) if !self.settings.broker.works_alone() => {}
                     Ok(task) => drop(all.insert(partition, task)),
                     Err(error) if error.kind() == ErrorKind::Unsupported => {
                         return Err(error.at(format_args!("process {}", self.settings.name)));
                     }
-                    // This stops only its own partition, when that is opened.
+                    // Any other error stops only this partition, when its task is opened.
                     Err(_) => {}
                 }
             }
@@ -701,7 +706,8 @@ impl<'f, S: State> Process<'f, S> {
             signal,
             changed,
         } = &mut self.membership;
-        // If the signal was set only just now, the tasks are saved first.
+        // The signal may have been set after the last checkpoint. Then the next step saves the
+        // tasks first.
         let is_saved = |slot: &Slot<S>| slot.task.as_ref().is_none_or(Task::is_saved);
         if !signal.is_set() || !self.slots.values().all(is_saved) {
             return Ok(());
@@ -889,8 +895,9 @@ impl<'f, S: State> Process<'f, S> {
     /// Drops a task. It will be opened again at its last checkpoint.
     fn stop(&mut self, number: u32, failure: Failure) {
         if failure.error.kind() == ErrorKind::Fenced && !failure.is_of_function {
-            // Two members have run the task at once, and the other one was faster. That is no
-            // fault: the group is about to tell one of them that it has lost the partition.
+            // Two members have run the task at once, and the other member has stored its checkpoint
+            // first. This is not an error: the group is about to revoke the partition from one of
+            // them.
             let slot = self.slots.get_mut(&number).expect("only a slot has a task");
             slot.close();
             slot.retry_at = self.settings.broker.clock().now() + RETRY_DELAY_MIN;
@@ -990,7 +997,8 @@ impl<'f, S: State> Process<'f, S> {
         let is_of_state = matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::TooLarge);
         if is_of_state && !self.functions.checks_states {
             // Repeat the work since the last checkpoint, and check the state after each record. The
-            // error then names the record that has produced this state, unless that is large.
+            // error then names the record that has produced the bad state, unless the state is
+            // large.
             self.functions.checks_states = true;
             slot.close();
         } else {
@@ -1051,7 +1059,7 @@ impl<'f, S: State> Process<'f, S> {
         times.into_iter().min()
     }
 
-    /// Makes the checkpoint and the retries that are due up to `time` due now.
+    /// Brings forward to now the checkpoint and all retries that are scheduled up to `time`.
     fn make_due(&mut self, time: Duration) {
         let retries = self.slots.values_mut().map(|slot| &mut slot.retry_at);
         for due in retries.chain([&mut self.checkpoint_due]) {

@@ -73,7 +73,7 @@ pub(super) struct Report {
     held_back: Option<HeldBack>,
 }
 
-/// Records are held back, and none is handled.
+/// A period in which records wait for an upstream process, and no record is handled.
 struct HeldBack {
     waits_for: String,
     /// `None` after the warning.
@@ -105,7 +105,7 @@ impl Report {
         }
     }
 
-    /// Remembers which process the held-back records wait for, and warns once if that lasts.
+    /// Remembers which process the held-back records wait for, and warns once after a long wait.
     ///
     /// Returns when the warning is due.
     pub(super) fn hold_back(
@@ -162,7 +162,7 @@ impl Report {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ProcessStats {
-    /// The records that came after their time had passed.
+    /// The records whose event time was before the watermark.
     ///
     /// See [`Output::is_late`](super::Output::is_late).
     pub late_count: u64,

@@ -49,13 +49,13 @@ pub(super) fn round_trip<S: State>(key: &[u8], state: &S) -> Result<S> {
 /// Fails if a state cannot be stored and read back. Adds the bytes that it has encoded to `work`.
 pub(super) fn check<S: State>(key: &[u8], state: &S, work: &mut u64) -> Result<()> {
     let mut bytes = Vec::new();
-    // All shapes are new, so this decodes the state.
+    // With empty `Shapes`, every state counts as new, and is also decoded.
     let checked = encode_checked(key, state, &mut bytes, &mut Shapes::default());
     *work += bytes.len() as u64;
     checked
 }
 
-/// Whether the encoding of a state ends or fails within a few kilobytes. No more is encoded.
+/// Whether a state is cheap to check: encoding it finishes, or fails, within 16 KiB.
 pub(super) fn is_small(state: &impl Serialize) -> bool {
     const SMALL_BYTES: usize = 16 << 10;
     let encoded = ciborium::into_writer(state, &mut [0; SMALL_BYTES][..]);
@@ -168,7 +168,7 @@ pub(super) struct Store<S> {
     touched: Vec<usize>,
     /// Each key that has a timer is here once, under its `queued_at`.
     queue: BTreeSet<(Timestamp, Arc<[u8]>)>,
-    /// The encoding of the default state, and as much space to compare another state with it.
+    /// The encoding of the default state, and a buffer of the same length for comparisons with it.
     default: Vec<u8>,
     scratch: Vec<u8>,
     shapes: Shapes,
@@ -208,7 +208,8 @@ impl<S: State> Store<S> {
     pub(super) fn new() -> Self {
         let mut default = Vec::new();
         if encode(&S::default(), &mut default).is_err() {
-            // No state has an empty encoding. Storing a default state will report the error.
+            // No state has an empty encoding, so none will count as the default. The error is
+            // reported when a default state is stored.
             default.clear();
         }
         Self {
@@ -331,7 +332,7 @@ impl<S: State> Store<S> {
         if extent == Extent::All {
             self.touched = (0..self.entries.len()).collect();
         }
-        // From the last to the first, because a removal moves the last entry into the gap.
+        // Go from the highest index down, because a removal moves the last entry into the gap.
         self.touched.sort_unstable();
         let mut bytes = Vec::new();
         while let Some(index) = self.touched.pop() {

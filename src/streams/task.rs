@@ -5,7 +5,7 @@ use super::appender::Appender;
 use super::changelog::{Changelog, Restored, StoredResults};
 use super::copartition::KeySample;
 use super::input::{BufferedBytes, Input, Inputs, Next, Place, Turn};
-use super::operator::{Arrival, Failure, Functions, Operator, guard};
+use super::operator::{Arrival, Failure, Functions, Operator, catch_failure};
 use super::output::{Destination, Outbox, Sink};
 use super::state::{Extent, State};
 use crate::broker::partition::Partition;
@@ -24,20 +24,21 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-/// A checkpoint comes early when the results of a member reach this many bytes.
+/// A checkpoint is stored early when the unsent results of a member reach this many bytes.
 pub(super) const RESULT_BYTES_MAX: usize = 8 << 20;
 /// A read counts as this many steps of a turn, so that a turn also ends if it only reads.
 const STEPS_PER_READ: u64 = 100;
-/// The check of a state counts as one step for this many of its bytes.
+/// Checking a state counts as one step for each this many bytes.
 const CHECKED_BYTES_PER_STEP: u64 = 256;
-/// A join checks the partitions of its first keys, and then of one in [`KEY_CHECK_INTERVAL`].
+/// A join checks the co-partitioning of this many first records, and then of one record in
+/// [`KEY_CHECK_INTERVAL`].
 const KEY_CHECKS_AT_START: u64 = 4096;
 const KEY_CHECK_INTERVAL: u64 = 61;
 
 /// The outdated checkpoints of all tasks of a process may take this many bytes, and at most
-/// `disk_bytes_max` divided by [`SLACK_PER_DISK`].
+/// `disk_bytes_max` divided by [`SLACK_DISK_DIVISOR`].
 const SLACK_BYTES: u64 = 256 << 20;
-const SLACK_PER_DISK: u64 = 16;
+const SLACK_DISK_DIVISOR: u64 = 16;
 
 /// What all tasks of a process share.
 #[derive(Default)]
@@ -67,7 +68,7 @@ pub(super) struct Task<S> {
     saving: Saving,
     /// Calls for records, timers and ticks since the last checkpoint.
     step_count: u64,
-    /// The positions have moved since the last checkpoint, also without a step.
+    /// A checkpoint is needed even without a step, because the positions or `awaits` have changed.
     has_moved: bool,
     saved_positions: Vec<InputPosition>,
     /// The records since the task was opened.
@@ -105,7 +106,7 @@ pub(super) struct TurnResult {
 #[derive(Clone, Copy)]
 pub(super) struct Budget {
     pub(super) cost: u64,
-    /// The steps since the last checkpoint after which the task stops.
+    /// The task stops when it has done this many steps since its last checkpoint.
     pub(super) step_count: u64,
 }
 
@@ -148,7 +149,7 @@ impl<S: State> Task<S> {
             .iter()
             .map(|input| input.topic.partition_count())
             .max();
-        let slack_bytes = SLACK_BYTES.min(broker.disk_bytes_max() / SLACK_PER_DISK);
+        let slack_bytes = SLACK_BYTES.min(broker.disk_bytes_max() / SLACK_DISK_DIVISOR);
         let inputs = Inputs(inputs);
         let mut task = Self {
             saved_positions: inputs.positions(),
@@ -174,8 +175,8 @@ impl<S: State> Task<S> {
         for results in restored.results {
             task.send_missing(results)?;
         }
-        let present = task.describe(functions);
-        // All states in the log must have the same version, so a new one rewrites them all.
+        let present = task.current_checkpoint(functions);
+        // All states in the log must have the same version, so a new version needs a snapshot.
         let is_migrated = present.form.version != last.form.version && last.end > 0;
         if is_migrated || task.changelog.has_unfinished() {
             task.snapshot(functions)?;
@@ -201,7 +202,8 @@ impl<S: State> Task<S> {
         let numbers: Vec<_> = numbers.collect();
 
         let (start, end) = (log.log_start_offset(), log.log_end_offset());
-        // A shorter log was truncated or created again, and can have the results anywhere.
+        // If the log ends before `from`, it was truncated or created again. The results can then be
+        // anywhere in it.
         let mut next_offset = if results.from > end {
             start
         } else {
@@ -224,7 +226,8 @@ impl<S: State> Task<S> {
                 removed_count += record.offset() - next_offset - passed.count() as u64;
                 next_offset = record.offset() + 1;
                 if reader.is_transactional(record.offset()) {
-                    // Results are never part of a transaction, so this can only be a copy.
+                    // Results are never transactional. A source header here was copied by another
+                    // producer.
                     continue;
                 }
                 let source = Source::of(&record).filter(|source| source.task == self.outbox.task());
@@ -263,7 +266,8 @@ impl<S: State> Task<S> {
         for records in &results.batches {
             let mut skipped = sent_count.saturating_sub(first).min(records.len());
             if skipped < records.len() && missing.log.is_routed() {
-                // A cluster stores whole batches, and knows them by their first results.
+                // A cluster detects a duplicate batch by the number of its first result, so send
+                // the whole batch again.
                 skipped = 0;
             }
             let mut batch = Batch::unlimited();
@@ -313,7 +317,8 @@ impl<S: State> Task<S> {
             .into());
         }
         let turn = Turn::new(&settings, functions, waker);
-        // Otherwise a task with many sequences would spend its turn on finding their first records.
+        // One read for each sequence is free. Otherwise a task with many sequences would spend its
+        // whole budget on finding their first records.
         let mut free_reads = self.inputs.sequence_count();
         let mut result = TurnResult::default();
         loop {
@@ -385,8 +390,8 @@ impl<S: State> Task<S> {
         Ok(result)
     }
 
-    /// Asks the upstream processes to fire their timers up to `time`. Those on other brokers read
-    /// this from the next checkpoint.
+    /// Asks the upstream processes to fire their timers up to `time`. Processes on other brokers
+    /// read the request from this task's next checkpoint.
     fn await_timers(&mut self, time: Timestamp) {
         let Settings { broker, name, .. } = &*self.settings;
         let has_timers = broker.topology().await_timers(name, time);
@@ -439,8 +444,8 @@ impl<S: State> Task<S> {
         let sink = Sink::Outbox(&mut self.outbox);
         let event_time = match (event_time, &self.settings.event_time) {
             (Some(time), _) => Ok(time),
-            // The input has not kept the error, so call the function again.
-            (None, Some(function)) => guard(|| function(&record)),
+            // `event_time` has failed, and the input has not kept the error. So call it again.
+            (None, Some(function)) => catch_failure(|| function(&record)),
             (None, None) => Ok(record.timestamp()),
         };
         match event_time {
@@ -477,8 +482,8 @@ impl<S: State> Task<S> {
 
     /// How long it takes until the clock fires a timer, and until a snapshot is due.
     ///
-    /// The durations count from the clock readings before the last turn. So whatever was due then
-    /// is done or waits for another process.
+    /// The durations count from the clock readings before the last turn. So a zero duration means
+    /// that the work was due in that turn, and is done or waits for another process.
     pub(super) fn sleep_times(
         &mut self,
         functions: &Functions<'_, S>,
@@ -532,7 +537,7 @@ impl<S: State> Task<S> {
     }
 
     /// The checkpoint that the task would store now.
-    fn describe(&mut self, functions: &Functions<'_, S>) -> Checkpoint {
+    fn current_checkpoint(&mut self, functions: &Functions<'_, S>) -> Checkpoint {
         // The position in an input that is no longer read stays, in case it is added again.
         let mut checkpoint = self.changelog.last().clone();
         for input in &self.inputs.0 {
@@ -561,7 +566,7 @@ impl<S: State> Task<S> {
         let now = broker.clock().timestamp();
         self.changelog
             .add_states(&mut self.operator.store, Extent::Changed, now)?;
-        let checkpoint = self.describe(functions);
+        let checkpoint = self.current_checkpoint(functions);
         let mut destinations = self.outbox.take();
         if !destinations.is_empty() {
             let broker = &self.settings.broker;
@@ -619,7 +624,8 @@ impl<S: State> Task<S> {
                 };
                 self.changelog.complete(sent)?;
                 if !self.settings.broker.works_alone() {
-                    // Other brokers read the mark from the log, so it must not be lost unnoticed.
+                    // Other brokers read the mark from the log. So wait until it is durable, to
+                    // notice if the append fails.
                     self.saving = Saving::Stored(Vec::new());
                     return self.poll_checkpoint(functions, waker);
                 }
@@ -656,7 +662,7 @@ impl<S: State> Task<S> {
 
     fn snapshot(&mut self, functions: &Functions<'_, S>) -> Result<()> {
         let now = self.settings.broker.clock().timestamp();
-        let checkpoint = self.describe(functions);
+        let checkpoint = self.current_checkpoint(functions);
         self.changelog
             .snapshot(&mut self.operator.store, checkpoint, now)?;
         self.publish();
@@ -671,8 +677,8 @@ impl<S> Task<S> {
     }
 }
 
-/// Where a task begins in an input, and whether its committed offset has changed that. Then the
-/// task has to store a checkpoint before it commits again.
+/// The position at which a task begins in an input, and whether the group's committed offset has
+/// set or changed it. If so, the task has to store a checkpoint before it commits again.
 fn start_position(
     input: &InputTopic,
     log: &Partition,

@@ -1,6 +1,6 @@
 //! Runs the functions of a process without a broker.
 
-use super::operator::{Arrival, Failure, Functions, Operator, Outcome, guard};
+use super::operator::{Arrival, Failure, Functions, Operator, Outcome, catch_failure};
 use super::output::{Output, Sink};
 use super::process::raise;
 use super::state::{State, Store, round_trip};
@@ -14,8 +14,9 @@ use std::time::Duration;
 
 /// Tests the functions of a process without a broker, a disk or a clock.
 ///
-/// It is the plain loop whose results a process gives: send the records in the order of their
-/// times. After each record, the state of its key is stored and read back, as in a restart.
+/// The driver handles records one by one, in the order in which they are sent. Send them in the
+/// order of their times to get the same results as a process. After each record, the state of its
+/// key is stored and read back, as in a restart.
 ///
 /// ```
 /// use annals::streams::{Output, TestDriver};
@@ -141,7 +142,7 @@ impl<'f, S: State> TestDriver<'f, S> {
         sent: &mut Vec<TestOutput>,
     ) -> Result<(), Failure> {
         let time = match &self.event_time {
-            Some(event_time) => guard(|| event_time(record))?,
+            Some(event_time) => catch_failure(|| event_time(record))?,
             None => record.timestamp(),
         };
         self.fire_due(time, sent)?;

@@ -223,7 +223,8 @@ impl<A> Windows<A> {
     /// The aggregate of the window of this `length` that contains `time`.
     ///
     /// Windows begin at multiples of their length since 1970. If a new version of the program
-    /// changes the length, open windows keep theirs, and new ones are shortened to fit beside them.
+    /// changes the length, open windows keep their old length, and new windows are shortened so
+    /// that they do not overlap.
     ///
     #[doc = example!(seconds)]
     /// let mut clicks = Windows::<u64>::default();
