@@ -651,7 +651,7 @@ impl<'f, S: State> Process<'f, S> {
         let Settings { broker, name, .. } = &*self.settings;
         let topology = broker.topology();
         if self.functions.uses_time() {
-            topology.learn_time(broker, name)?;
+            topology.refresh_time_from_cluster(broker, name)?;
         }
         topology.outlook(broker, name)
     }

@@ -83,8 +83,8 @@ pub(crate) struct TaskTime {
     /// The watermark has reached this time only because a downstream process has requested it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) moved_by_reader: Option<Timestamp>,
-    /// Such a request has made a record late, so this task's inputs lag behind those of its
-    /// readers. The task ignores further requests.
+    /// A request of a downstream process has made a record late, so this task's inputs lag behind
+    /// the inputs of that process. The task ignores further requests.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) ignores_readers: bool,
 }
@@ -147,7 +147,7 @@ impl InputPosition {
 /// The type with which states were stored.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct StateForm {
-    /// Only for messages: the compiler does not promise that it stays the same.
+    /// Only for error messages, because the name of a type can differ between compiler versions.
     pub(crate) type_name: String,
     pub(crate) version: u32,
 }
@@ -165,12 +165,13 @@ pub(crate) struct Checkpoint {
     /// By the name of the topic.
     pub(crate) inputs: BTreeMap<String, InputPosition>,
     pub(crate) time: TaskTime,
-    /// When the task has to do something even if no record comes.
+    /// The moment of the task's next timer or tick.
     pub(crate) next_timer: Option<Moment>,
     pub(crate) form: StateForm,
     /// How many results the task has made. They are numbered from 0.
     pub(crate) result_count: u64,
-    /// The moment of the first result of this checkpoint. Its results may not be sent yet.
+    /// The moment of this checkpoint's first result. `None` if it has no results, or if all are
+    /// known to be sent.
     pub(crate) first_unsent: Option<Moment>,
     /// Only in a cluster: the task holds back a record with this time, and asks the upstream
     /// processes to fire their timers up to it.
@@ -181,7 +182,7 @@ pub(crate) struct Checkpoint {
 impl Checkpoint {
     /// The metadata of a committed offset that asks the task to resume at that offset.
     ///
-    /// It names this checkpoint, so the request is void as soon as the task has stored another one.
+    /// It names this checkpoint, so the request expires when the task stores its next checkpoint.
     pub(crate) fn reset_mark(&self) -> String {
         format!("annals.reset {}", self.end)
     }
@@ -211,7 +212,8 @@ impl Checkpoint {
         let mut end = log.log_end_offset();
         loop {
             let found = Self::find_before(log, end);
-            // A member on another broker may have stored a snapshot, and deleted what was read.
+            // A member on another broker may have stored a snapshot, and deleted the records during
+            // the search. Retry if the log has grown.
             if found.is_ok() || !log.is_routed() || log.log_end_offset() == end {
                 return found;
             }

@@ -59,7 +59,8 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Parses a decimal number. Each result of a chain needs this, so it skips the check for UTF-8.
+/// Parses a decimal number. This runs for each result that a process reads, so it avoids the UTF-8
+/// check that `str::parse` would need.
 #[inline]
 fn parse_digits(digits: &[u8]) -> Option<u64> {
     digits.iter().try_fold(0_u64, |number, byte| {

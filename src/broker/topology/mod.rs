@@ -7,8 +7,8 @@
 //! last [`Checkpoint`] of each task, so it is also known for a process that is not running.
 //!
 //! In a cluster, other brokers write definitions and checkpoints too. So both caches are compared
-//! with the ends of their logs before they are used, and a definition is only appended at the end
-//! that its writer has seen.
+//! with the ends of their logs before they are used, and a definition is appended only if the log
+//! still ends where its writer has last read it.
 
 mod checkpoint;
 pub(crate) mod headers;
@@ -34,7 +34,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 
-/// A log of [`Definition`]s under the names of their processes. The last one of a name counts.
+/// A log of [`Definition`]s under the names of their processes. The last record for a name wins.
 pub(crate) const DEFINITIONS_TOPIC: &str = "__annals.processes";
 
 /// The name of the topic with the checkpoints of a process.
@@ -42,7 +42,7 @@ pub(crate) fn checkpoints_topic(process: &str) -> String {
     format!("{INTERNAL_PREFIX}{process}-checkpoints")
 }
 
-/// The process whose checkpoints a topic has, if it is such a topic.
+/// The inverse of [`checkpoints_topic`]. `None` for any other topic.
 pub(crate) fn process_of_checkpoints(topic: &str) -> Option<&str> {
     topic
         .strip_prefix(INTERNAL_PREFIX)?
@@ -66,7 +66,7 @@ pub(crate) struct Definition {
     pub(crate) inputs: Vec<String>,
     /// A topic is listed here, durably, before the process sends its first result there.
     pub(crate) outputs: BTreeSet<String>,
-    /// The id of the topic with the checkpoints. annals uses no other topic of that name.
+    /// The id of the topic with the checkpoints. A later topic with the same name is refused.
     pub(crate) checkpoints_id: u128,
     /// The process has states or timers, so a key has to stay in its partition.
     pub(crate) is_stateful: bool,
@@ -194,7 +194,7 @@ impl Topology {
 }
 
 impl Processes {
-    /// Reads the definitions that follow those which are known.
+    /// Reads the definitions that were appended since the last read.
     fn read(&mut self, partition: &Partition) -> Result<()> {
         let mut log = self.take_log(partition)?;
         let read = log.replay(&mut |record| {
@@ -226,7 +226,8 @@ impl Processes {
         };
         let topic = topics.ensure_internal(DEFINITIONS_TOPIC, TopicOptions::new())?;
         let log = self.take_log(&topic.partition(0)?)?;
-        // Each definition is synced before it counts, so none that is known here can be lost.
+        // Sync before the definition enters the cache, so that a crash cannot lose a definition
+        // that is in use.
         self.log.insert(log).write(|log, _| {
             log.append(&[change])?;
             log.sync()
@@ -234,7 +235,7 @@ impl Processes {
     }
 
     /// Reads the definitions that other brokers have stored, and returns whether there were any. If
-    /// the leader does not respond, the replica on this broker has to do.
+    /// the leader does not respond, this reads only what the local replica has.
     fn catch_up(&mut self, topics: &dyn Topics) -> Result<bool> {
         let end = self.end();
         if !topics.works_alone()
@@ -246,7 +247,8 @@ impl Processes {
         Ok(self.end() > end)
     }
 
-    /// Stores what `change` makes of a definition, if that is another one. `None` stands for none.
+    /// Applies `change` to a definition, and stores the result if it differs. `None` means that the
+    /// process does not exist.
     fn change(
         &mut self,
         topics: &dyn Topics,

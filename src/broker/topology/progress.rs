@@ -22,7 +22,7 @@ pub(super) struct Activity {
     awaited: Option<Timestamp>,
     /// The partitions whose tasks have failed, and not stored a checkpoint since.
     stopped: BTreeSet<u32>,
-    /// What the members share. It is gone when the process does not run.
+    /// The state that the members of the process share. It is dropped with the last member.
     shared: Option<Weak<dyn Any + Send + Sync>>,
 }
 
@@ -34,7 +34,7 @@ pub(crate) struct Outlook {
     /// The processes that may still turn out to send to an input. They have no `outputs` yet.
     pub(crate) possible_writers: Vec<Writer>,
     /// An input of one of these processes may lack records that were sent. No waker is called when
-    /// that ends, so the caller has to poll.
+    /// the input becomes complete, so the caller has to poll.
     pub(crate) lacks_records: bool,
     /// The latest record that any task of the process has handled.
     pub(crate) latest: Option<Latest>,
@@ -57,7 +57,7 @@ impl Outlook {
 pub(crate) struct Writer {
     pub(crate) name: String,
     pub(crate) outputs: BTreeSet<String>,
-    /// For each task: all its results before this moment are in their topics.
+    /// The *frontier* of each task: all its results before this moment are in their topics.
     ///
     /// [`Moment::END`] means that the task has nothing to do. Records that the user stores later
     /// have later times than all that is stored now, so the task need not block its readers.
@@ -75,8 +75,8 @@ impl Writer {
 }
 
 impl Topology {
-    /// Creates or changes a definition, durably. `change` gets the present one. It is called again
-    /// if another broker was faster.
+    /// Creates or changes a definition, durably. `change` gets the current definition, and is
+    /// called again if another broker has stored a definition meanwhile.
     pub(crate) fn define(
         &self,
         topics: &dyn Topics,
@@ -94,7 +94,8 @@ impl Topology {
         name: &str,
         change: impl Fn(&mut Definition),
     ) -> Result<()> {
-        // Each checkpoint calls this, and nearly never changes anything.
+        // Each checkpoint calls this, and the definition rarely changes. So do not read the log
+        // first.
         self.lock_cached(topics)?.change(topics, name, |old| {
             let mut definition = old.ok_or_else(|| no_process(name))?;
             change(&mut definition);
@@ -122,7 +123,7 @@ impl Topology {
     }
 
     /// Makes a checkpoint visible to other processes. Its results have to be durable in their
-    /// topics, unless it says that they are unsent.
+    /// topics, unless `first_unsent` is set.
     pub(crate) fn publish(&self, name: &str, partition: u32, checkpoint: &Checkpoint) {
         self.with_entry(name, |entry| {
             entry.activity.latest = entry.activity.latest.max(checkpoint.time.latest);
@@ -142,13 +143,14 @@ impl Topology {
         self.with_entry(name, |entry| _ = entry.activity.stopped.remove(&partition));
     }
 
-    /// Asks the upstream processes to fire their timers up to `time`. Returns whether they have any.
+    /// Asks the upstream processes to fire their timers up to `time`. Returns whether any such
+    /// timer exists.
     ///
-    /// A record with this time is stored. So if the user stores records in the order of their
-    /// times, the inputs of these processes have no earlier ones to come.
+    /// The caller holds back a record with this time. If the user stores records in time order, the
+    /// upstream processes will get no earlier record, so their timers can fire safely.
     pub(crate) fn await_timers(&self, name: &str, time: Timestamp) -> bool {
         let mut has_timers = false;
-        let mut is_news = false;
+        let mut has_advanced = false;
         if let Some(processes) = &mut *self.processes.lock() {
             for ancestor in processes.ancestors(name) {
                 let entry = processes
@@ -158,20 +160,20 @@ impl Topology {
                 let mut timers = entry.progress.values().filter_map(|task| task.next_timer);
                 if timers.any(|timer| timer.time <= time) {
                     has_timers = true;
-                    is_news |= entry.activity.awaited < Some(time);
+                    has_advanced |= entry.activity.awaited < Some(time);
                     entry.activity.awaited = entry.activity.awaited.max(Some(time));
                 }
             }
         }
-        if is_news {
+        if has_advanced {
             self.changes.increment();
         }
         has_timers
     }
 
-    /// Reads from the checkpoints of other brokers how far the time of a process has got, and which
-    /// of its timers downstream processes await. The next [`Outlook`] has both.
-    pub(crate) fn learn_time(&self, topics: &dyn Topics, name: &str) -> Result<()> {
+    /// In a cluster, updates [`Outlook::latest`] and [`Outlook::awaited`] for a process from the
+    /// checkpoints that tasks on other brokers have stored.
+    pub(crate) fn refresh_time_from_cluster(&self, topics: &dyn Topics, name: &str) -> Result<()> {
         if topics.works_alone() {
             return Ok(());
         }
@@ -218,7 +220,8 @@ impl Topology {
             let frontiers = if upstream.contains(&writer) {
                 processes.frontiers(topics, &writer, Role::Writer, &mut lacks_records)?
             } else {
-                // The two form a cycle, and would wait for each other.
+                // This writer also depends on `name`. With frontiers, the two processes would wait
+                // for each other for ever.
                 Vec::new()
             };
             writers.push(Writer {
@@ -360,8 +363,9 @@ impl Processes {
             inputs.extend(unless(ErrorKind::NotFound, topics.find(input))?);
         }
         if !topics.works_alone() {
-            // Other brokers go on meanwhile. That is safe in this order: the upstream frontiers, the
-            // checkpoints, the ends of the inputs. An outdated checkpoint only holds readers back.
+            // Tasks on other brokers keep running. That is safe if the reads are in this order:
+            // upstream frontiers, checkpoints, end offsets of the inputs. An outdated checkpoint
+            // only delays the readers.
             self.read_new_checkpoints(topics, name)?;
             let mut logs = Vec::new();
             for input in &inputs {
