@@ -167,8 +167,8 @@ impl Bounds {
         self.end.set(end.max(self.durable()));
     }
 
-    /// Publishes a sync. The durable end may be further already, if the records are durable
-    /// elsewhere.
+    /// Publishes a sync. In a replica, the durable end may be further already, because the cluster
+    /// has made the records durable.
     pub(super) fn advance_durable(&self, durable: u64) {
         debug_assert!(durable <= self.end(), "offset {durable} was not appended");
         self.durable.raise(durable);
@@ -238,11 +238,11 @@ impl Truncations {
     }
 }
 
-/// The purges that the logs with the same records have agreed on. Each log carries them out at its
-/// own pace, so this is what a reader has to reckon with in any of them.
+/// The purges that the replicas of a partition have agreed on. Each replica applies them at its own
+/// pace, so a reader has to assume that any replica has applied them.
 ///
-/// All these logs are compacted up to `end`. So a reader that has begun after the last purge has
-/// seen no value whose tombstone may be gone.
+/// All replicas are compacted up to `end`. So a reader that has begun after the last purge has seen
+/// no value whose tombstone may be gone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Purges {
     pub(crate) count: u32,
@@ -320,7 +320,7 @@ pub(super) struct History {
     last_truncation: Mutex<(u64, Option<u64>)>,
     /// A copy of [`State::skippable`].
     skippable: Mutex<(u64, u64)>,
-    /// With an external cleanup, the log removes only these tombstones and markers.
+    /// A replica removes only these tombstones and markers.
     pub(super) allowed: KnownPurges,
 }
 

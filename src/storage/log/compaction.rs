@@ -14,8 +14,8 @@
 //! A pass ends before the first open transaction. It removes the records of aborted transactions,
 //! and they replace nothing. A batch that has lost all records keeps its header as long as a replay
 //! needs it to find the state of its producer. When no batch of a transaction is left, its marker
-//! waits for a purge. No reader needs the marker then. But a backup or another log may have copied the
-//! records and not the marker yet, and both watch for purges.
+//! waits for a purge. No reader needs the marker then. But a backup or another replica may have
+//! copied the records and not the marker yet, and both watch for purges.
 //!
 //! Each pass also erases the records before the start of the log from the first segment. If the log
 //! is not compacted by key, that is all that a pass does.
@@ -60,8 +60,8 @@ const DAMAGE_DELAY: Duration = Duration::from_secs(3600);
 pub(super) struct CompactionTimer {
     /// By the monotonic clock.
     retry_at: Duration,
-    /// How far the last purge of this process went. With an external cleanup that allows only a
-    /// part of what waits, the next purge waits until it may go further.
+    /// How far the last purge of this process went. If the cluster allows only a part of the
+    /// pending purge, the next purge waits until the cluster allows more.
     purged: PurgeEnds,
 }
 
@@ -89,7 +89,7 @@ impl PurgeEnds {
         if log.shared.cleanup == Cleanup::Own {
             return waiting;
         }
-        // Another log that is far behind may still need the later tombstones and markers.
+        // A replica that is far behind may still need the later tombstones and markers.
         let purges = log.allowed_purges();
         let allowed = Self {
             tombstones: waiting.tombstones.min(purges.end),

@@ -1,5 +1,5 @@
-//! Reading whole batches as they are stored, and looking up offsets, for a party that passes them
-//! on: a server, or another log.
+//! Reading whole batches as they are stored, and looking up offsets, for a server or for another
+//! replica.
 
 use crate::Result;
 use crate::record::{

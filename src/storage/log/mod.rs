@@ -638,10 +638,11 @@ impl Log {
     }
 }
 
-/// Taking over the batches of another log.
+/// Methods for a log that is a replica in a cluster.
 impl Log {
-    /// Stores a verified batch that has its offset, and room for a frame in front. It is durable
-    /// elsewhere, so it counts as durable here. Does nothing if the log has its offsets already.
+    /// Stores a verified batch that has its offset, and room for a frame in front. The cluster has
+    /// made the batch durable, so it counts as durable here. Does nothing if the log has its
+    /// offsets already.
     ///
     /// `time` is when the batch was appended, by the log's clock. `None`: now.
     ///
@@ -651,7 +652,7 @@ impl Log {
         let (batch, end) = (BatchRef::framed(framed), self.bounds.end());
         let offsets = batch.base_offset()..batch.next_offset();
         if batch.count() == 0 && offsets.start < end && end < offsets.end {
-            // The other log was compacted further, and has made one batch of several.
+            // The sending replica was compacted further, and has merged several batches into one.
             return self.append_placed(&mut empty_batch(end..offsets.end), time);
         }
         while !self.try_append_placed(framed, offsets.clone(), time)? {
@@ -733,7 +734,7 @@ impl Log {
         producer_state::load(&upkeep)
     }
 
-    /// Lets compaction remove the tombstones that the other logs do not need any more.
+    /// Lets compaction remove the tombstones that no replica needs any more.
     pub(crate) fn allow_purges(&self, purges: Purges) {
         if self.history.allowed.raise(purges) {
             self.schedule(SYNC_DELAY);
@@ -744,7 +745,8 @@ impl Log {
         self.history.allowed.get()
     }
 
-    /// The purges that this log has carried out while it decided by itself.
+    /// The purges of tombstones that this log has counted outside of a cluster. A replica starts
+    /// from these, and then reports [`Log::allowed_purges`].
     pub(crate) fn own_purges(&self) -> Purges {
         Purges {
             count: self.history.purges(),
@@ -769,7 +771,7 @@ impl Log {
         Ok(is_due.then_some(PurgeEnds::waiting_in(&state)))
     }
 
-    /// Counts a truncation at the present end, because the other log may have had later records. A
+    /// Counts a truncation at the present end, because the cluster may have had later records. A
     /// reader that resumes beyond this end then notices that they are lost. The log must be synced.
     pub(crate) fn note_lost_end(&self) -> Result<()> {
         let end = self.bounds.end();

@@ -2,8 +2,8 @@
 //!
 //! So an append is a copy into mapped memory, and cannot fail halfway because the disk is full.
 //!
-//! A log with an external cleanup gets batches that are stored elsewhere already, and often large
-//! ones. These get no zeros: a system call writes them, and they are removed if the disk is full.
+//! A replica gets batches that the cluster has stored already, and they are often large. A large
+//! batch gets no zeros: a system call writes it, and it is removed again if the disk is full.
 
 use crate::error::unless;
 use crate::storage::log::budget::FileBudget;
@@ -25,11 +25,11 @@ const RARE_SYNC: u64 = 2 * LARGE_PAGE as u64;
 /// From this many batches between two syncs on, system calls cost more than the page faults of
 /// small mapped pages.
 const MANY_BATCHES: u32 = 20;
-/// With an external cleanup, no zeros are written for a batch of this size. They would take as long
-/// as the batch itself, and in a log that is often synced, the disk would have to write both.
+/// In a replica, no zeros are written for a batch of this size. They would take as long as the
+/// batch itself, and in a log that is often synced, the disk would have to write both.
 const LARGE_BATCH: u32 = 128 << 10;
-/// The largest step of a log with an external cleanup that grows slowly. The sync after a step is
-/// slow, and the other logs with the same records take their steps at the same batch.
+/// The largest step of a replica that grows slowly. The sync after a step is slow, and all replicas
+/// of a partition take their steps at the same batch.
 const EXTERNAL_STEP: u32 = 8 * SMALL_PAGE;
 pub(super) const PAGE_LEN: u32 = 4096;
 
@@ -152,7 +152,7 @@ impl Preallocator {
         }
         let growth = u64::from(reserved - self.reserved);
         if is_external {
-            // The batch is stored elsewhere already, so it cannot be refused.
+            // The cluster has stored the batch already, so a replica cannot refuse it.
             log.shared.space.add(growth);
         } else if !log.shared.space.try_acquire(growth) {
             return Ok(Growth::OverBudget(growth));
@@ -217,7 +217,7 @@ mod tests {
 
     const LARGE: usize = LARGE_BATCH as usize + 1000;
 
-    /// Opens a log with an external cleanup.
+    /// Opens a log that is set up like a replica.
     fn open(disk: &SimDisk) -> Result<(Broker, Partition)> {
         let mut options = Broker::options().maintenance(Maintenance::Manual);
         options.shared.cleanup = Cleanup::External;

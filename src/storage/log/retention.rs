@@ -33,7 +33,8 @@ pub(super) fn apply(upkeep: &mut UpkeepGuard<'_>) -> Result<Option<Duration>> {
     let log = upkeep.log;
     let retention = log.settings.get().retention;
     if retention == Retention::Forever || log.shared.cleanup == Cleanup::External {
-        // A log that is told what to delete still has to store its clock regularly.
+        // In a replica, the cluster decides what to delete. But the replica still has to store its
+        // clock regularly.
         return Ok(retention.age());
     }
     // Read first, so that records which are appended from now on stay.
@@ -152,8 +153,9 @@ pub(super) fn oldest_evictable(log: &Log) -> Option<Evictable> {
     let (bases, names): (Vec<_>, Vec<_>) = log.segments.list().into_iter().unzip();
     let facts = first_facts(log, &bases)?;
     let age = log.time().saturating_sub(facts.last_append);
-    // A broker that works alone refuses the commit of a transaction that has lost records. With an
-    // external cleanup nobody could tell, but there an abort needs no space within the limit.
+    // A single broker may delete records of an open transaction, and then refuses its commit. A
+    // replica keeps them. The transaction can still end, because in a cluster an abort needs no
+    // space within the limit.
     let is_external = log.shared.cleanup == Cleanup::External;
     let kept_from = log.bounds.held_back_from().filter(|_| is_external);
     if kept_from.is_some_and(|first| bases.get(1).is_none_or(|end| first < *end)) {

@@ -51,12 +51,12 @@ pub(crate) enum Cleanup {
     /// Each log applies its retention, and purges its tombstones.
     #[default]
     Own,
-    /// Other logs have to keep the same records. So a log removes records and tombstones only when
-    /// it is told to.
+    /// The log is a replica, and all replicas have to keep the same records. So it removes records
+    /// and tombstones only when the cluster tells it to.
     External,
 }
 
-/// What an external cleanup has to do about `disk_bytes_max`.
+/// What the cluster has to do about `disk_bytes_max`.
 pub(crate) enum SpaceAdvice<T> {
     Fits,
     /// The limit is near. These are the oldest records that may be deleted.
@@ -358,8 +358,9 @@ impl Shared {
         ))
     }
 
-    /// Like [`Shared::free_space`], but leaves the deletion to an external cleanup. It is advised at
-    /// 7/8 of the limit, because appends go on meanwhile. Only logs with an `owner` are considered.
+    /// Like [`Shared::free_space`], but leaves the deletion to the cluster. A deletion is advised
+    /// at 7/8 of the limit, because appends go on meanwhile. Only logs with an `owner` are
+    /// considered.
     pub(crate) fn advise_on_space<T>(
         &self,
         owner: impl Fn(&Arc<Log>) -> Option<T>,
