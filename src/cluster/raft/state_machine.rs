@@ -611,7 +611,8 @@ impl StateMachine {
             self.metadata
                 .note_change(inner.state.applied.map_or(0, |entry| entry.index));
             self.install_topics(&inner.state)?;
-            // Only now, so that no member reads an earlier topic with the name of one that it owns.
+            // Publish the groups after the topics. Otherwise a member could open a deleted topic
+            // that has the same name as its new one.
             share_coordinator(&mut inner.state, broker);
             self.metadata.publish(&inner.state)?;
         } else {
