@@ -4,10 +4,8 @@
 
 use super::Broker;
 use crate::Result;
-use crate::broker::group::{Accepted, Assignment, Group, LogRecords, Member, MemberOptions};
-use crate::coordinator::{
-    Commit, Committed, CommittedOffset, MemberId, Ownership, Subscription, Transactions,
-};
+use crate::broker::group::{Accepted, Group, LogRecords, Member, MemberOptions, Membership};
+use crate::coordinator::{Commit, Committed, CommittedOffset, Transactions};
 use crate::record::TopicPartition;
 use crate::sys::wait::sleep_until;
 use std::collections::BTreeMap;
@@ -77,38 +75,6 @@ pub(crate) trait GroupBackend: Send + Sync {
     fn has_expired(&self) -> bool;
 }
 
-/// A consumer's membership in its group. [`Member`] describes the methods. None of them waits for
-/// the network.
-pub(crate) trait Membership: Send + Sync {
-    fn id(&self) -> MemberId;
-
-    fn poll(&self) -> Result<Option<Assignment>>;
-
-    fn repeat_news(&self);
-
-    /// Only stream processes ask this, and they need a coordinator in this process.
-    #[cfg(feature = "streams")]
-    fn has_commands_in_flight(&self) -> bool {
-        false
-    }
-
-    fn targets(&self) -> Option<Vec<TopicPartition>>;
-
-    fn subscribe(&self, subscription: Subscription) -> Result<bool>;
-
-    fn release(&self, partitions: Vec<(TopicPartition, Ownership)>);
-
-    fn is_deleted(&self, partition: &TopicPartition, ownership: Ownership) -> bool;
-
-    fn ensure_not_lost_while_late(&self, commit: &Commit) -> Result<()>;
-
-    fn wait(&self);
-
-    fn stop_waiting(&self, take_waker: &dyn Fn() -> Option<Waker>) -> Option<Waker>;
-
-    fn leave(&self);
-}
-
 /// A group whose coordinator is in this process.
 pub(super) struct OwnGroup {
     broker: Broker,
@@ -130,7 +96,7 @@ impl GroupBackend for OwnGroup {
     }
 
     fn join(self: Arc<Self>, options: MemberOptions) -> Result<Arc<dyn Membership>> {
-        Ok(Arc::new(Member::join(&self.group, options)?))
+        Ok(Member::join(&self.group, options)?)
     }
 
     fn load_offsets(&self, _: &[TopicPartition]) -> Result<()> {
@@ -196,60 +162,6 @@ impl GroupBackend for OwnGroup {
 
     fn has_expired(&self) -> bool {
         self.group.has_expired()
-    }
-}
-
-/// Implemented for the `Arc`, because a member hands itself to its timer and to the cluster.
-impl Membership for Arc<Member> {
-    fn id(&self) -> MemberId {
-        Member::id(self)
-    }
-
-    fn poll(&self) -> Result<Option<Assignment>> {
-        Member::poll(self)
-    }
-
-    fn repeat_news(&self) {
-        Member::repeat_news(self);
-    }
-
-    #[cfg(feature = "streams")]
-    fn has_commands_in_flight(&self) -> bool {
-        Member::has_commands_in_flight(self)
-    }
-
-    fn targets(&self) -> Option<Vec<TopicPartition>> {
-        Member::targets(self)
-    }
-
-    fn subscribe(&self, subscription: Subscription) -> Result<bool> {
-        Member::subscribe(self, subscription)
-    }
-
-    fn release(&self, partitions: Vec<(TopicPartition, Ownership)>) {
-        Member::release(self, partitions);
-    }
-
-    fn is_deleted(&self, partition: &TopicPartition, ownership: Ownership) -> bool {
-        Member::is_deleted(self, partition, ownership)
-    }
-
-    fn ensure_not_lost_while_late(&self, commit: &Commit) -> Result<()> {
-        let entries = commit.entries.iter();
-        let owned = entries.filter_map(|entry| Some((&entry.partition, entry.ownership?)));
-        Member::ensure_not_lost_while_late(self, owned)
-    }
-
-    fn wait(&self) {
-        Member::wait(self);
-    }
-
-    fn stop_waiting(&self, take_waker: &dyn Fn() -> Option<Waker>) -> Option<Waker> {
-        Member::stop_waiting(self, take_waker)
-    }
-
-    fn leave(&self) {
-        Member::leave(self);
     }
 }
 

@@ -36,7 +36,8 @@ pub(crate) use aborts::{AbortCounts, Aborts, AbortsById, Report, Stage, Watcher}
 #[cfg(any(feature = "cluster", feature = "client"))]
 pub(crate) use backend::Alteration;
 pub(crate) use backend::Backend;
-pub(crate) use groups::{GroupBackend, Membership};
+pub(crate) use group::Membership;
+pub(crate) use groups::GroupBackend;
 pub use hanging::OpenTransaction;
 #[cfg(any(test, feature = "cluster", feature = "kafka"))]
 pub(crate) use leaders::Leaders;

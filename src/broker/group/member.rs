@@ -9,8 +9,8 @@ use super::local::{Group, Inbox};
 use super::{Assignor, Effects, Submitted};
 use crate::broker::replication::Done;
 use crate::coordinator::{
-    Action, Command, MemberId, Members, Ownership, Presence, Profile, Subscription, Takeover,
-    replaced,
+    Action, Command, Commit, MemberId, Members, Ownership, Presence, Profile, Subscription,
+    Takeover, replaced,
 };
 use crate::record::TopicPartition;
 use crate::sys::schedule::{Alarm, Work};
@@ -18,8 +18,8 @@ use crate::{Error, ErrorKind, Result};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -49,8 +49,65 @@ pub(crate) struct Assignment {
     pub(crate) late_by: Option<Duration>,
 }
 
-/// A member of a group. It has to [`leave`](Member::leave) before it is dropped.
+/// A consumer's membership in its group, wherever the coordinator runs. No method waits for the
+/// network.
+pub(crate) trait Membership: Send + Sync {
+    /// The id of the member. It changes if the cluster has disconnected the member.
+    fn id(&self) -> MemberId;
+
+    /// Notes that the consumer asks for records. Returns its partitions if they may have changed.
+    ///
+    /// # Errors
+    /// - `Fenced`: another member has the same instance id.
+    /// - `InvalidInput`: the program's assignor has failed.
+    /// - As [`Member::join`], if a cluster has refused the member.
+    fn poll(&self) -> Result<Option<Assignment>>;
+
+    /// Makes the next poll return the assignment again.
+    fn repeat_news(&self);
+
+    /// Whether the member waits for a cluster to apply one of its commands.
+    #[cfg(feature = "streams")]
+    fn has_commands_in_flight(&self) -> bool {
+        false
+    }
+
+    /// The partitions that the member will own when the present rebalance is over, in order.
+    /// `None`: they are not known yet, and the consumer is woken when they may be.
+    fn targets(&self) -> Option<Vec<TopicPartition>>;
+
+    /// Replaces the subscription. Returns `false` if the group has these topics already.
+    ///
+    /// # Errors
+    /// `Fenced` if another member has replaced this one.
+    fn subscribe(&self, new: Subscription) -> Result<bool>;
+
+    /// Gives up partitions. If the command fails, a later poll repeats it.
+    fn release(&self, partitions: Vec<(TopicPartition, Ownership)>);
+
+    /// Whether the coordinator knows that the topic of a partition was deleted.
+    fn is_deleted(&self, partition: &TopicPartition, ownership: Ownership) -> bool;
+
+    /// Fails if the member is late, and has lost one of these partitions. The coordinator would
+    /// refuse their commit too, but it does not know for how long the member has been away.
+    fn ensure_not_lost_while_late(&self, commit: &Commit) -> Result<()>;
+
+    /// Notes that the consumer waits for records. It cannot be late until it is woken.
+    fn wait(&self);
+
+    /// If `take_waker` returns a waker, the consumer was waiting, and its poll timer starts.
+    ///
+    /// Both steps happen under one lock. Otherwise the consumer could begin to wait in between, and
+    /// become late while it sleeps.
+    fn stop_waiting(&self, take_waker: &dyn Fn() -> Option<Waker>) -> Option<Waker>;
+
+    /// Leaves the group, unless that was done. A static member may return within `session_timeout`.
+    fn leave(&self);
+}
+
+/// A member of a group. It has to [`leave`](Membership::leave) before it is dropped.
 pub(crate) struct Member {
+    this: Weak<Self>,
     group: Arc<Group>,
     inbox: Arc<Inbox>,
     poll_interval_max: Duration,
@@ -137,7 +194,8 @@ impl Member {
             assignors: options.assignors,
         });
         group.inboxes.lock().insert(id.clone(), inbox.clone());
-        let member = Arc::new(Self {
+        let member = Arc::new_cyclic(|this| Self {
+            this: this.clone(),
             group: group.clone(),
             inbox,
             poll_interval_max: options.poll_interval_max,
@@ -167,44 +225,18 @@ impl Member {
         Ok(member)
     }
 
-    /// The id of the member. It changes if the cluster has disconnected the member.
-    pub(crate) fn id(&self) -> MemberId {
-        self.state.lock().id.clone()
+    /// The member hands itself to its alarm, and to its commands that are in flight.
+    fn this(&self) -> Arc<Self> {
+        self.this.upgrade().expect("the caller has a handle")
     }
 
     fn now(&self) -> Duration {
         self.group.groups.timer.clock.now()
     }
 
-    /// Notes that the consumer asks for records. Returns its partitions if they may have changed.
-    ///
-    /// # Errors
-    /// - `Fenced`: another member has the same instance id.
-    /// - `InvalidInput`: the program's assignor has failed.
-    /// - As [`Member::join`], if a cluster has refused the member.
-    #[inline]
-    pub(crate) fn poll(self: &Arc<Self>) -> Result<Option<Assignment>> {
-        let mut state = self.state.lock();
-        let (timer, now) = (&mut state.timer, self.now());
-        if timer.activity == Activity::Late {
-            timer.late_by = Some(now.saturating_sub(timer.since));
-            timer.resumed_at = Some(now);
-            self.repeat_news();
-        }
-        self.begin_work(timer, now);
-        if !timer.defers_takeover
-            && !self.inbox.has_news.load(SeqCst)
-            && !self.group.may_be_due.load(SeqCst)
-        {
-            return Ok(None);
-        }
-        drop(state);
-        self.reconcile(now)
-    }
-
     /// Submits commands until the coordinator agrees with this member, or a command is in flight.
     #[cold]
-    fn reconcile(self: &Arc<Self>, now: Duration) -> Result<Option<Assignment>> {
+    fn reconcile(&self, now: Duration) -> Result<Option<Assignment>> {
         loop {
             let mut state = self.state.lock();
             match self.next_step(&mut state, now)? {
@@ -347,7 +379,7 @@ impl Member {
     }
 
     /// Submits a command of this member. Then it releases the lock, and delivers the effects.
-    fn submit(self: &Arc<Self>, mut state: MutexGuard<'_, State>, action: Action) -> Result<()> {
+    fn submit(&self, mut state: MutexGuard<'_, State>, action: Action) -> Result<()> {
         let command = Command::Member {
             group: self.group.name.clone(),
             member: state.id.clone(),
@@ -355,7 +387,7 @@ impl Member {
         };
         let submitted = self.group.groups.submit(command, &|command| {
             Arc::new(Outcome {
-                member: self.clone(),
+                member: self.this(),
                 command: command.clone(),
             })
         });
@@ -374,15 +406,70 @@ impl Member {
         Ok(())
     }
 
-    /// Whether the member waits for a cluster to apply one of its commands.
+    fn ensure_owner(
+        &self,
+        id: &str,
+        partition: &TopicPartition,
+        ownership: Ownership,
+    ) -> Result<()> {
+        let coordinator = self.group.groups.coordinator.lock();
+        coordinator.ensure_owner(&self.group.name, id, partition, ownership)
+    }
+
+    #[inline]
+    fn begin_work(&self, timer: &mut PollTimer, now: Duration) {
+        timer.activity = Activity::Working;
+        timer.since = now;
+        // The deadline only moves later. An alarm that is already set fires early, and is set
+        // again.
+        if timer.alarm.due().is_none() {
+            self.set_alarm(timer);
+        }
+    }
+
+    #[cold]
+    fn set_alarm(&self, timer: &mut PollTimer) {
+        let deadline = timer.since.saturating_add(self.poll_interval_max);
+        timer
+            .alarm
+            .set(&self.group.groups.timer, deadline, &self.this());
+    }
+}
+
+impl Membership for Member {
+    fn id(&self) -> MemberId {
+        self.state.lock().id.clone()
+    }
+
+    fn poll(&self) -> Result<Option<Assignment>> {
+        let mut state = self.state.lock();
+        let (timer, now) = (&mut state.timer, self.now());
+        if timer.activity == Activity::Late {
+            timer.late_by = Some(now.saturating_sub(timer.since));
+            timer.resumed_at = Some(now);
+            self.repeat_news();
+        }
+        self.begin_work(timer, now);
+        if !timer.defers_takeover
+            && !self.inbox.has_news.load(SeqCst)
+            && !self.group.may_be_due.load(SeqCst)
+        {
+            return Ok(None);
+        }
+        drop(state);
+        self.reconcile(now)
+    }
+
+    fn repeat_news(&self) {
+        self.inbox.has_news.store(true, SeqCst);
+    }
+
     #[cfg(feature = "streams")]
-    pub(crate) fn has_commands_in_flight(&self) -> bool {
+    fn has_commands_in_flight(&self) -> bool {
         self.state.lock().in_flight > 0
     }
 
-    /// The partitions that the member will own when the present rebalance is over, in order.
-    /// `None`: they are not known yet, and the consumer is woken when they may be.
-    pub(crate) fn targets(&self) -> Option<Vec<TopicPartition>> {
+    fn targets(&self) -> Option<Vec<TopicPartition>> {
         let state = self.state.lock();
         let coordinator = self.group.groups.coordinator.lock();
         let members = coordinator.members(&self.group.name)?;
@@ -393,16 +480,7 @@ impl Member {
         is_known.then(|| members.targets_of(&state.id))
     }
 
-    /// Makes the next poll return the assignment again.
-    pub(crate) fn repeat_news(&self) {
-        self.inbox.has_news.store(true, SeqCst);
-    }
-
-    /// Replaces the subscription. Returns `false` if the group has these topics already.
-    ///
-    /// # Errors
-    /// `Fenced` if another member has replaced this one.
-    pub(crate) fn subscribe(self: &Arc<Self>, new: Subscription) -> Result<bool> {
+    fn subscribe(&self, new: Subscription) -> Result<bool> {
         let mut state = self.state.lock();
         if self.inbox.is_replaced.load(SeqCst) {
             return Err(replaced());
@@ -425,41 +503,26 @@ impl Member {
         Ok(is_new)
     }
 
-    /// Gives up partitions. If the command fails, a later poll repeats it.
-    pub(crate) fn release(self: &Arc<Self>, partitions: Vec<(TopicPartition, Ownership)>) {
+    fn release(&self, partitions: Vec<(TopicPartition, Ownership)>) {
         let mut state = self.state.lock();
         state.released.extend(partitions.iter().cloned());
         self.repeat_news();
         let _ = self.submit(state, Action::Release(partitions));
     }
 
-    /// Whether the coordinator knows that the topic of a partition was deleted.
-    pub(crate) fn is_deleted(&self, partition: &TopicPartition, ownership: Ownership) -> bool {
+    fn is_deleted(&self, partition: &TopicPartition, ownership: Ownership) -> bool {
         self.ensure_owner(&self.id(), partition, ownership)
             .is_err_and(|error| error.kind() == ErrorKind::NotFound)
     }
 
-    fn ensure_owner(
-        &self,
-        id: &str,
-        partition: &TopicPartition,
-        ownership: Ownership,
-    ) -> Result<()> {
-        let coordinator = self.group.groups.coordinator.lock();
-        coordinator.ensure_owner(&self.group.name, id, partition, ownership)
-    }
-
-    /// Fails if the member is late, and has lost one of these partitions. The coordinator would
-    /// refuse their commit too, but it does not know for how long the member has been away.
-    pub(crate) fn ensure_not_lost_while_late<'a>(
-        &self,
-        partitions: impl Iterator<Item = (&'a TopicPartition, Ownership)>,
-    ) -> Result<()> {
+    fn ensure_not_lost_while_late(&self, commit: &Commit) -> Result<()> {
         let state = self.state.lock();
         if state.timer.activity != Activity::Late || self.inbox.is_replaced.load(SeqCst) {
             return Ok(());
         }
-        for (partition, ownership) in partitions {
+        let entries = commit.entries.iter();
+        for (partition, ownership) in entries.filter_map(|it| Some((&it.partition, it.ownership?)))
+        {
             let owned = self.ensure_owner(&state.id, partition, ownership);
             if owned.is_err_and(|error| error.kind() == ErrorKind::Fenced) {
                 let late_by = self.now().saturating_sub(state.timer.since);
@@ -469,8 +532,7 @@ impl Member {
         Ok(())
     }
 
-    /// Notes that the consumer waits for records. It cannot be late until it is woken.
-    pub(crate) fn wait(&self) {
+    fn wait(&self) {
         let mut state = self.state.lock();
         let timer = &mut state.timer;
         let must_poll = match timer.activity {
@@ -489,14 +551,7 @@ impl Member {
         }
     }
 
-    /// If `take_waker` returns a waker, the consumer was waiting, and its poll timer starts.
-    ///
-    /// Both steps happen under one lock. Otherwise the consumer could begin to wait in between, and
-    /// become late while it sleeps.
-    pub(crate) fn stop_waiting(
-        self: &Arc<Self>,
-        take_waker: impl FnOnce() -> Option<Waker>,
-    ) -> Option<Waker> {
+    fn stop_waiting(&self, take_waker: &dyn Fn() -> Option<Waker>) -> Option<Waker> {
         let mut state = self.state.lock();
         let waker = take_waker()?;
         if state.timer.activity == Activity::Waiting {
@@ -505,25 +560,7 @@ impl Member {
         Some(waker)
     }
 
-    #[inline]
-    fn begin_work(self: &Arc<Self>, timer: &mut PollTimer, now: Duration) {
-        timer.activity = Activity::Working;
-        timer.since = now;
-        // The deadline only moves later. An alarm that is already set fires early, and is set
-        // again.
-        if timer.alarm.due().is_none() {
-            self.set_alarm(timer);
-        }
-    }
-
-    #[cold]
-    fn set_alarm(self: &Arc<Self>, timer: &mut PollTimer) {
-        let deadline = timer.since.saturating_add(self.poll_interval_max);
-        timer.alarm.set(&self.group.groups.timer, deadline, self);
-    }
-
-    /// Leaves the group, unless that was done. A static member may return within `session_timeout`.
-    pub(crate) fn leave(self: &Arc<Self>) {
+    fn leave(&self) {
         let mut state = self.state.lock();
         if std::mem::replace(&mut state.timer.activity, Activity::Left) == Activity::Left {
             return;

@@ -33,7 +33,7 @@ mod transactions;
 pub use assign::Assignor;
 pub use description::{GroupDescription, GroupPartition, GroupState, MemberDescription};
 pub(crate) use local::{Accepted, Group, PendingCommit};
-pub(crate) use member::{Assignment, Member, MemberOptions, lost_while_late};
+pub(crate) use member::{Assignment, Member, MemberOptions, Membership, lost_while_late};
 pub(crate) use sequencer::Submission;
 pub(crate) use store::LogRecords;
 #[cfg(feature = "cluster")]

@@ -5,7 +5,7 @@
 
 use super::model::TopicList;
 use super::{names, partition};
-use crate::broker::group::{Assignor, Groups, Member, MemberOptions};
+use crate::broker::group::{Assignor, Groups, Member, MemberOptions, Membership};
 use crate::coordinator::{
     Action, Classic, ClassicAssignment, Command, Host, MemberId, Members, Metadata, Phase, Profile,
     Remote, Subscription, TopicFacts, to_wire_epoch,

@@ -4,7 +4,7 @@
 //! commands, disconnects the members, and skips events as a snapshot does.
 
 use super::{names, partition};
-use crate::broker::group::{Assignor, Groups, Member, MemberOptions, Topics};
+use crate::broker::group::{Assignor, Groups, Member, MemberOptions, Membership, Topics};
 use crate::broker::partition::Partition;
 use crate::broker::replication::{self, Done, Replication};
 use crate::coordinator::{
