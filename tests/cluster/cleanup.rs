@@ -1,7 +1,7 @@
 //! How the replicas remove records together.
 
 use crate::detach::kill;
-use crate::threads::{open, three, wait_for};
+use crate::servers::{open, three, wait_for};
 use annals::cluster::{Cluster, MemoryNetwork};
 use annals::{Broker, Compaction, ErrorKind, Record, Result, Retention, Table, TopicOptions};
 use std::thread;

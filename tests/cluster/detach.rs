@@ -1,7 +1,7 @@
 //! The way back from a lost majority, and the backups of a cluster.
 
+use crate::servers::{Server, open_all, open_at, three, values, wait_for};
 use crate::support::size;
-use crate::threads::{Server, open_all, open_at, three, values, wait_for};
 use annals::cluster::{Cluster, DetachReport, MemoryNetwork};
 use annals::disk::SimDisk;
 use annals::{Broker, ErrorKind, Record, Result, StartAt, TopicOptions};
@@ -380,7 +380,7 @@ fn a_broker_whose_replica_has_stopped_makes_no_backup() -> Result<()> {
         .broker
         .create_topic("orders", TopicOptions::new())?;
     let sick = &servers[1];
-    crate::threads::wait_for("topic", || sick.broker.topic("orders").ok());
+    crate::servers::wait_for("topic", || sick.broker.topic("orders").ok());
     let fault = annals::disk::Fault::new(annals::disk::Operation::Write);
     sick.disk.inject(fault.forever());
     orders.partition(0)?.append([Record::new("42")]).wait()?;

@@ -1,8 +1,8 @@
 //! Stream processes on three brokers that are killed and cut off.
 
 use crate::detach::kill;
+use crate::servers::{Server, open, three, values, wait_for};
 use crate::support::size;
-use crate::threads::{Server, open, three, values, wait_for};
 use annals::cluster::Cluster;
 use annals::disk::SimDisk;
 use annals::streams::{Output, Process, Sliding, TestDriver, Windows};
@@ -196,7 +196,7 @@ fn a_process_goes_on_from_one_broker_to_a_cluster_and_its_backup() -> Result<()>
     alone.close()?;
 
     let network = annals::cluster::MemoryNetwork::new();
-    let servers = crate::threads::open_all(&network, [disk, SimDisk::new(2), SimDisk::new(3)]);
+    let servers = crate::servers::open_all(&network, [disk, SimDisk::new(2), SimDisk::new(3)]);
     let member = Member::start(&servers[1])?;
     pay(&servers[2].broker, 200..600)?;
     let backup = SimDisk::new(4);
