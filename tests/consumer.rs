@@ -32,6 +32,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 use support::TempDir;
+use support::delay::let_last;
+use support::wait::{ThreadWatch, spawn_until_blocked, wait_until};
 
 const NOW: Duration = Duration::ZERO;
 /// Far longer than anything here takes.
@@ -438,7 +440,10 @@ fn wait_without_cost() {
                 };
                 let mut consumer = options.build().unwrap();
                 consumer.poll(NOW).unwrap();
-                wakers.lock().unwrap().push(consumer.wakeup());
+                wakers
+                    .lock()
+                    .unwrap()
+                    .push((consumer.wakeup(), ThreadWatch::current()));
                 assert!(consumer.poll(LONG).unwrap().is_empty());
             };
             std::thread::Builder::new()
@@ -446,17 +451,23 @@ fn wait_without_cost() {
                 .spawn_scoped(scope, wait)
                 .unwrap();
         }
-        while wakers.lock().unwrap().len() < 300 {
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        std::thread::sleep(Duration::from_millis(500));
-        let before = processor_time();
-        std::thread::sleep(Duration::from_secs(2));
+        wait_until("all consumers have polled", || {
+            wakers.lock().unwrap().len() == 300
+        });
+        let wakers = std::mem::take(&mut *wakers.lock().unwrap());
+        wakers
+            .iter()
+            .for_each(|(_, thread)| thread.wait_until_blocked());
+        let (before, time) = (
+            processor_time(),
+            Duration::from_secs(support::size(1, 2, 2)),
+        );
+        let_last(time);
         let used = processor_time() - before;
-        wakers.lock().unwrap().drain(..).for_each(Waker::wake);
+        wakers.into_iter().for_each(|(waker, _)| waker.wake());
         assert!(
             used < Duration::from_millis(50),
-            "300 waiting consumers took {used:?} in two seconds"
+            "300 waiting consumers took {used:?} in {time:?}"
         );
     });
 }
@@ -524,9 +535,9 @@ fn a_wake_up_ends_one_poll() {
     consumer.wakeup().wake();
     assert!(consumer.poll(LONG).unwrap().is_empty());
     assert_eq!(consumer.poll(LONG).unwrap().len(), 1);
-    let waker = consumer.wakeup();
+    let (waker, poller) = (consumer.wakeup(), ThreadWatch::current());
     let thread = std::thread::spawn(move || {
-        std::thread::sleep(Duration::from_millis(20));
+        poller.wait_until_blocked();
         waker.wake();
     });
     assert!(consumer.poll(LONG).unwrap().is_empty());
@@ -574,16 +585,16 @@ fn the_end_of_a_topic_and_of_the_broker_wakes_its_consumers() {
     let broker = with_threads();
     topic(&broker, 1);
     broker.create_topic("u", TopicOptions::new()).unwrap();
-    let sleep = |mut consumer: Consumer| {
-        std::thread::spawn(move || consumer.poll(LONG).unwrap_err().kind())
+    let wait = |mut consumer: Consumer| {
+        spawn_until_blocked(move || consumer.poll(LONG).unwrap_err().kind()).0
     };
-    let deleted = sleep(broker.consumer().assign([("t", 0)]).build().unwrap());
-    let closed = sleep(broker.consumer().assign([("u", 0)]).build().unwrap());
+    let deleted = wait(broker.consumer().assign([("t", 0)]).build().unwrap());
+    let closed = wait(broker.consumer().assign([("u", 0)]).build().unwrap());
     let mut paused = broker.consumer().assign([("u", 0)]).build().unwrap();
     paused.pause(("u", 0)).unwrap();
-    let sleepers = [
-        sleep(paused),
-        sleep(
+    let waiters = [
+        wait(paused),
+        wait(
             broker
                 .consumer()
                 .group("g")
@@ -593,13 +604,12 @@ fn the_end_of_a_topic_and_of_the_broker_wakes_its_consumers() {
         ),
         closed,
     ];
-    std::thread::sleep(Duration::from_millis(50));
     broker.delete_topic("t").unwrap();
     assert_eq!(deleted.join().unwrap(), ErrorKind::NotFound);
     broker.close().unwrap();
-    sleepers
+    waiters
         .into_iter()
-        .for_each(|sleeper| assert_eq!(sleeper.join().unwrap(), ErrorKind::Closed));
+        .for_each(|waiter| assert_eq!(waiter.join().unwrap(), ErrorKind::Closed));
 }
 
 #[test]

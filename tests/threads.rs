@@ -1,5 +1,7 @@
 //! Real files, several producers, and a group whose members come, go and panic.
 
+mod support;
+
 use annals::disk::SimDisk;
 use annals::{
     Broker, BrokerOptions, Durability, ErrorKind, Maintenance, Partition, Record, Result,
@@ -7,29 +9,17 @@ use annals::{
 };
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::path::PathBuf;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Once, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use support::TempDir;
+use support::delay::pace;
+use support::wait::{ThreadWatch, spawn_until_blocked, wait_until};
 
 const RECORDS: u64 = 20_000;
-
-struct TempDir(PathBuf);
-
-impl TempDir {
-    fn new(name: &str) -> Self {
-        Self(std::env::temp_dir().join(format!("annals-{name}-{}", std::process::id())))
-    }
-}
-
-impl Drop for TempDir {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
 
 /// How often each record was handled, and by whom it was handled without a commit.
 type Handled = Mutex<BTreeMap<u64, usize>>;
@@ -58,9 +48,9 @@ fn work(broker: &Broker, handled: &Handled, total: usize, panics_at: usize) -> R
     member.close()
 }
 
-fn run(name: &str, deaths: usize) {
-    let directory = TempDir::new(name);
-    let broker = Broker::open(&directory.0).unwrap();
+fn run(deaths: usize) {
+    let directory = TempDir::new();
+    let broker = Broker::open(&directory).unwrap();
     let orders = broker
         .ensure_topic(
             "orders",
@@ -97,7 +87,7 @@ fn run(name: &str, deaths: usize) {
             .map(|member| {
                 let (broker, handled) = (&broker, &handled);
                 let panics_at = if member < deaths { 3000 } else { usize::MAX };
-                thread::sleep(Duration::from_millis(5));
+                pace(Duration::from_millis(5));
                 scope.spawn(move || work(broker, handled, total, panics_at))
             })
             .collect();
@@ -118,7 +108,7 @@ fn run(name: &str, deaths: usize) {
     assert!(deaths > 0 || twice == 0);
     // A later member finds nothing that is not committed.
     broker.close().unwrap();
-    let broker = Broker::open(&directory.0).unwrap();
+    let broker = Broker::open(&directory).unwrap();
     let mut member = broker
         .consumer()
         .group("billing")
@@ -131,12 +121,12 @@ fn run(name: &str, deaths: usize) {
 
 #[test]
 fn each_record_is_handled_once() {
-    run("once", 0);
+    run(0);
 }
 
 #[test]
 fn a_panic_loses_nothing() {
-    run("panic", 2);
+    run(2);
 }
 
 /// A small executor that counts how often it is woken.
@@ -163,8 +153,8 @@ fn block_on<T>(future: impl Future<Output = T>) -> (T, usize) {
 
 #[test]
 fn receipts_and_records_can_be_awaited() {
-    let directory = TempDir::new("await");
-    let broker = Broker::open(&directory.0).unwrap();
+    let directory = TempDir::new();
+    let broker = Broker::open(&directory).unwrap();
     let orders = broker.ensure_topic("orders", TopicOptions::new()).unwrap();
     let partition = TopicPartition {
         topic: "orders".into(),
@@ -200,8 +190,8 @@ fn receipts_and_records_can_be_awaited() {
 
 #[test]
 fn closing_the_broker_appends_what_lingers() {
-    let directory = TempDir::new("linger");
-    let broker = Broker::open(&directory.0).unwrap();
+    let directory = TempDir::new();
+    let broker = Broker::open(&directory).unwrap();
     let orders = broker.ensure_topic("orders", TopicOptions::new()).unwrap();
     let producer = broker
         .producer()
@@ -216,7 +206,7 @@ fn closing_the_broker_appends_what_lingers() {
         ErrorKind::Closed
     );
     // The lock is free, although the producer still exists.
-    let broker = Broker::open(&directory.0).unwrap();
+    let broker = Broker::open(&directory).unwrap();
     assert_eq!(
         broker
             .topic("orders")
@@ -252,24 +242,10 @@ fn a_stuck_disk_does_not_stop_the_timer() {
         producer
             .send_to(&topic, partition, Record::new(value))
             .unwrap();
-        let begun = Instant::now();
-        while log.log_end_offset() == offset {
-            assert!(
-                begun.elapsed() < Duration::from_secs(10),
-                "record {offset} of partition {partition} still lingers"
-            );
-            thread::sleep(Duration::from_millis(1));
-        }
+        wait_until("the record is appended", || log.log_end_offset() > offset);
     };
-    let is_stuck = Arc::new(AtomicBool::new(true));
-    disk.on_sync({
-        let is_stuck = is_stuck.clone();
-        move || {
-            while is_stuck.load(Ordering::Relaxed) {
-                thread::sleep(Duration::from_millis(1));
-            }
-        }
-    });
+    let (release, released) = crossbeam_channel::bounded::<()>(0);
+    disk.on_sync(move || released.recv().unwrap_or_default());
     // Each record fills a segment, and only 256 segments of a partition may wait for the disk.
     (0..256).for_each(|_| send_and_wait(0, &[7; 3000]));
     producer
@@ -288,7 +264,7 @@ fn a_stuck_disk_does_not_stop_the_timer() {
         });
         (0..20).for_each(|_| send_and_wait(1, b"x"));
         assert!(!sender.is_finished() && logs[0].log_end_offset() == 256);
-        is_stuck.store(false, Ordering::Relaxed);
+        drop(release);
         assert_eq!(sender.join().unwrap(), 257);
     });
     broker.close().unwrap();
@@ -296,8 +272,8 @@ fn a_stuck_disk_does_not_stop_the_timer() {
 
 #[test]
 fn waiting_consumers_are_all_woken() {
-    let directory = TempDir::new("idle");
-    let broker = Broker::open(&directory.0).unwrap();
+    let directory = TempDir::new();
+    let broker = Broker::open(&directory).unwrap();
     let topics: Vec<_> = (0..200)
         .map(|n| {
             broker
@@ -313,10 +289,9 @@ fn waiting_consumers_are_all_woken() {
                 .subscribe([format!("t{n}").as_str()])
                 .build()
                 .unwrap();
-            thread::spawn(move || member.poll(Duration::from_secs(60)).unwrap().len())
+            spawn_until_blocked(move || member.poll(Duration::from_secs(60)).unwrap().len()).0
         })
         .collect();
-    thread::sleep(Duration::from_millis(300));
     let producer = broker.producer().build().unwrap();
     topics
         .iter()
@@ -341,17 +316,20 @@ fn two_records(disk: &SimDisk) -> Result<(Broker, Partition)> {
     Ok((broker, log))
 }
 
-/// Runs `work` in another thread. Returns when its first sync has begun, which is slow.
+/// Runs `work` in another thread. Returns when its first sync has begun, which lasts until the
+/// calling thread waits for something.
 fn beside_a_slow_sync(disk: &SimDisk, work: impl FnOnce() + Send + 'static) {
     let ((begun, has_begun), first) = (mpsc::channel(), Once::new());
+    let (tell_caller, caller) = crossbeam_channel::bounded::<ThreadWatch>(1);
     disk.on_sync(move || {
         first.call_once(|| {
             begun.send(()).unwrap();
-            thread::sleep(Duration::from_millis(200));
+            caller.recv().unwrap().wait_until_blocked();
         });
     });
     thread::spawn(work);
     has_begun.recv().unwrap();
+    tell_caller.send(ThreadWatch::current()).unwrap();
 }
 
 #[test]
@@ -435,21 +413,18 @@ fn a_truncation_leaves_no_thread_waiting_for_a_sync() -> Result<()> {
     let (same_log, threads, (sender, results)) =
         (log.clone(), Mutex::new(Vec::new()), mpsc::channel());
     disk.on_sync(move || {
-        let pause = || thread::sleep(Duration::from_millis(50));
         if let Some(first) = first.lock().unwrap().take() {
             // This sync has the first record, but not the second one.
             for receipt in [first, same_log.append([Record::new("c")])] {
                 let sender = sender.clone();
-                threads
-                    .lock()
-                    .unwrap()
-                    .push(thread::spawn(move || sender.send(receipt.wait())));
-                pause();
+                let waiter = spawn_until_blocked(move || sender.send(receipt.wait()));
+                threads.lock().unwrap().push(waiter);
             }
         } else {
             // A thread can wake for no reason.
-            threads.lock().unwrap()[0].thread().unpark();
-            pause();
+            let (waiter, watch) = &threads.lock().unwrap()[0];
+            waiter.thread().unpark();
+            watch.wait_until_blocked();
         }
     });
     log.truncate(1)?;

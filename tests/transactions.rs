@@ -14,7 +14,8 @@ use annals::{Broker, Clock, Consumer, ErrorKind, Maintenance, Partition, Record,
 use annals::{Retention, Timestamp, TopicOptions, TransactionalProducer};
 use connect::PollNow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use support::wait::wait_until;
 use support::{any_disk, repeat, size};
 
 /// Each job goes to each of these.
@@ -71,12 +72,11 @@ impl World {
 
     /// Apache Kafka confirms the end of a transaction before it has written the markers.
     fn wait_for_markers(&self, output: (&str, u32)) -> Result<()> {
-        let (log, start) = (self.log(output)?, Instant::now());
-        while connect::foreign_address().is_some()
-            && log.last_stable_offset() < log.log_end_offset()
-        {
-            assert!(start.elapsed() < TIMEOUT, "a transaction is still open");
-            std::thread::sleep(Duration::from_millis(10));
+        let log = self.log(output)?;
+        if connect::foreign_address().is_some() {
+            wait_until("no transaction is open", || {
+                log.last_stable_offset() >= log.log_end_offset()
+            });
         }
         Ok(())
     }

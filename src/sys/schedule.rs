@@ -369,15 +369,8 @@ mod tests {
         )));
         work.0.add(Duration::ZERO, Arc::downgrade(&work));
         work.0.start().unwrap();
-        let start = Instant::now();
         // Only the monitor and the thread have weak references.
-        while Arc::weak_count(&work.0) > 1 {
-            assert!(
-                start.elapsed() < Duration::from_secs(20),
-                "the thread is still there"
-            );
-            std::thread::sleep(RETRY_DELAY);
-        }
+        crate::support::wait::wait_until("the thread ends", || Arc::weak_count(&work.0) <= 1);
     }
 
     /// A waker may close the broker, which runs all remaining work.

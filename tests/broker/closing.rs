@@ -1,6 +1,7 @@
 //! Closing stores what was sent, and what was closed can be opened again.
 
 use super::*;
+use crate::support::delay::be_slow;
 
 #[test]
 fn closing_appends_what_lingers_and_stops_all_handles() {
@@ -34,7 +35,7 @@ fn closing_appends_what_lingers_and_stops_all_handles() {
 #[test]
 fn a_dropped_broker_can_be_opened_again_at_once() {
     let disk = SimDisk::new(1);
-    disk.on_sync(|| thread::sleep(Duration::from_millis(1)));
+    disk.on_sync(|| be_slow(Duration::from_millis(1)));
     for number in 0..50 {
         let broker = BrokerOptions::new()
             .open_in(disk.root())

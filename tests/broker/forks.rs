@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::support::fork::{NOT_EMULATED, exit_at_once, in_a_child_with};
+use crate::support::wait::wait_until;
 use crate::support::{process, skip_if_emulated};
 
 /// Runs a test in a process of its own, because other tests must not hold locks during a fork.
@@ -370,9 +371,9 @@ fn a_daemon_can_open_its_log_again() {
             drop::<Handles>(all);
             let parent = rustix::process::getppid();
             std::fs::write(&forked, "").unwrap();
-            while rustix::process::getppid() == parent {
-                std::thread::sleep(Duration::from_millis(1));
-            }
+            wait_until("the parent has ended", || {
+                rustix::process::getppid() != parent
+            });
             let end = Broker::open(&data)
                 .and_then(|broker| broker.topic("t")?.partition(0))
                 .map(|log| log.log_end_offset());
@@ -384,19 +385,14 @@ fn a_daemon_can_open_its_log_again() {
             std::thread::scope(|scope| {
                 // It ends with the parent, which does not wait for the daemon.
                 scope.spawn(|| in_a_child_with(all, daemon));
-                while !forked.exists() {
-                    std::thread::sleep(Duration::from_millis(1));
-                }
+                wait_until("the daemon runs", || forked.exists());
                 exit_at_once()
             })
         };
         assert_eq!(in_a_child_with((), |()| parent()).1, Some(0));
-        while std::fs::read_to_string(&result)
-            .unwrap_or_default()
-            .is_empty()
-        {
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        wait_until("the daemon has a result", || {
+            std::fs::metadata(&result).is_ok_and(|file| file.len() > 0)
+        });
         // What lingered in the parent is lost.
         assert_eq!(std::fs::read_to_string(&result).unwrap(), "Ok(2)");
     });

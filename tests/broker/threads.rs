@@ -1,6 +1,7 @@
 //! No panic, waker or background thread makes another caller hang.
 
 use super::*;
+use crate::support::wait::wait_until;
 
 struct Flag(AtomicBool, thread::Thread);
 
@@ -110,21 +111,21 @@ fn the_threads_follow_a_clock_that_is_moved_by_hand() {
         .open_in(SimDisk::new(1).root())
         .unwrap();
     let topic = broker.create_topic("t", TopicOptions::new()).unwrap();
-    let producer = broker
-        .producer()
-        .linger(SECOND)
-        .durability(Durability::Written)
-        .build()
-        .unwrap();
+    let [late, early] = [2 * SECOND, SECOND].map(|linger| {
+        let options = broker.producer().durability(Durability::Written);
+        options.linger(linger).build().unwrap()
+    });
     let log = topic.partition(0).unwrap();
-    producer.send(&topic, Record::new("x")).unwrap();
-    thread::sleep(Duration::from_millis(20));
-    assert_eq!(log.log_end_offset(), 0);
-    clock.advance(SECOND);
-    let begun = Instant::now();
-    while log.log_end_offset() == 0 {
-        assert!(begun.elapsed() < 10 * SECOND);
-        thread::sleep(Duration::from_millis(1));
+    late.send(&topic, Record::new("late")).unwrap();
+    early.send(&topic, Record::new("early")).unwrap();
+    // The second record overtakes the first one, so that one has lingered.
+    for expected in [&["early"][..], &["early", "late"]] {
+        clock.advance(SECOND);
+        wait_until("a batch is appended", || {
+            log.log_end_offset() >= expected.len() as u64
+        });
+        log.flush().wait().unwrap();
+        assert_eq!(values(&log), expected);
     }
 }
 

@@ -4,12 +4,11 @@ use crate::commands::objects;
 use crate::errors::refused;
 use crate::process::{Run, on, tool};
 use crate::support::TempDir;
+use crate::support::wait::{DEADLINE, retry};
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
 
 const TLS: [&str; 2] = ["--tls", "tests/certificates/cluster"];
 
@@ -87,15 +86,10 @@ fn a_cluster_of_processes_survives_the_end_of_its_leader() {
                 .unwrap(),
         )
     };
-    let started_at = Instant::now();
-    while check(&addresses[0]).code != Some(0) {
-        assert!(
-            started_at.elapsed() < Duration::from_secs(60),
-            "{}",
-            describe(&addresses[0])
-        );
-        thread::sleep(Duration::from_millis(100));
-    }
+    retry(2 * DEADLINE, || match check(&addresses[0]).code {
+        Some(0) => Ok(()),
+        _ => Err(describe(&addresses[0])),
+    });
     let table = describe(&addresses[0]);
     assert_eq!(table.matches("follower").count(), 2, "{table}");
     assert!(table.contains("shard") && table.contains("shop"), "{table}");
@@ -110,23 +104,17 @@ fn a_cluster_of_processes_survives_the_end_of_its_leader() {
         })
         .unwrap();
     brokers[leader] = None;
-    let (other, killed_at) = (&addresses[(leader + 1) % 3], Instant::now());
-    loop {
-        let table = describe(other);
-        if table
-            .lines()
-            .any(|line| line.ends_with("\tleader") && !line.contains(&addresses[leader]))
-        {
-            break;
-        }
-        assert!(killed_at.elapsed() < Duration::from_secs(30), "{table}");
-        thread::sleep(Duration::from_millis(50));
-    }
-    let is_missed =
-        |table: String| table.contains(&format!("{} does not respond", addresses[leader]));
-    while !is_missed(describe(other)) {
-        assert!(killed_at.elapsed() < Duration::from_secs(60));
-    }
+    let other = &addresses[(leader + 1) % 3];
+    let wait_for_table = |is_reached: &dyn Fn(&str) -> bool| {
+        retry(DEADLINE, || {
+            let table = describe(other);
+            is_reached(&table).then_some(()).ok_or(table)
+        });
+    };
+    let is_new_leader =
+        |line: &str| line.ends_with("\tleader") && !line.contains(&addresses[leader]);
+    wait_for_table(&|table| table.lines().any(is_new_leader));
+    wait_for_table(&|table| table.contains(&format!("{} does not respond", addresses[leader])));
     refused("unhealthy", check(other));
     // Another one takes its place.
     let add = |name| {
@@ -148,10 +136,7 @@ fn a_cluster_of_processes_survives_the_end_of_its_leader() {
         .unwrap();
     Run::from(removed).ok();
     // The broker that was asked need not be in the majority that has agreed.
-    let removed_at = Instant::now();
-    while describe(other).contains(&addresses[leader]) {
-        assert!(removed_at.elapsed() < Duration::from_secs(30));
-    }
+    wait_for_table(&|table| !table.contains(&addresses[leader]));
     refused(
         "of-cluster",
         on(&dir.join((leader + 1).to_string()), "topic create orders")

@@ -3,6 +3,7 @@
 use crate::errors::damage_batch;
 use crate::process::{Run, feed, on, piped, run, tool, with_topic};
 use crate::support::TempDir;
+use crate::support::wait::wait_for;
 use annals::{Broker, Clock, Header, Maintenance, Record, StartAt, Timestamp, TopicOptions};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -360,7 +361,7 @@ fn one_partition_is_followed_from_its_end() {
         "consume orders --partition 2 --from latest --follow --max 1",
     );
     // What is appended before the tool has begun is not the latest.
-    while child.try_wait().unwrap().is_none() {
+    wait_for("the end of the tool", || {
         topic
             .partition(0)
             .unwrap()
@@ -373,8 +374,8 @@ fn one_partition_is_followed_from_its_end() {
             .append([Record::new("this")])
             .wait()
             .unwrap();
-        std::thread::sleep(Duration::from_millis(10));
-    }
+        child.try_wait().unwrap()
+    });
     assert_eq!(Run::from(child.wait_with_output().unwrap()).ok(), "this\n");
     broker.close().unwrap();
 }

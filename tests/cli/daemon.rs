@@ -3,6 +3,7 @@
 use crate::errors::refused;
 use crate::process::{Run, on, run};
 use crate::support::TempDir;
+use crate::support::wait::wait_within;
 use annals::client::{ClientOptions, Mechanism};
 use annals::{Broker, ErrorKind, Record, Result, TopicOptions};
 use std::fs;
@@ -10,7 +11,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixDatagram;
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -48,14 +49,9 @@ impl Server {
 
     /// Waits for the end of the process. Nobody reads its standard error before that.
     fn wait(&mut self) -> Run {
-        let started = Instant::now();
-        let status = loop {
-            if let Some(status) = self.child.try_wait().unwrap() {
-                break status;
-            }
-            assert!(started.elapsed() < TIMEOUT, "the server has not ended");
-            std::thread::sleep(Duration::from_millis(10));
-        };
+        let status = wait_within(TIMEOUT, "the end of the server", || {
+            self.child.try_wait().unwrap()
+        });
         let mut err = String::new();
         if let Some(mut stderr) = self.child.stderr.take() {
             stderr.read_to_string(&mut err).unwrap();

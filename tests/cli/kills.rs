@@ -1,6 +1,7 @@
 //! The tool is killed at random moments, and nothing that it has promised is lost.
 
 use crate::process::{feed, piped, run, with_topic};
+use crate::support::delay::vary_timing;
 use crate::support::{repeat, size};
 use fastrand::Rng;
 use serde_json::Value;
@@ -38,7 +39,7 @@ fn produce_is_killed() {
         std::thread::scope(|scope| {
             scope.spawn(|| drop(stdin.write_all(input.as_bytes())));
             stdout.read_exact(&mut printed).unwrap();
-            std::thread::sleep(Duration::from_micros(rng.u64(..2_000)));
+            vary_timing(Duration::from_micros(rng.u64(..2_000)));
             child.kill().unwrap();
             stdout.read_to_end(&mut printed).unwrap();
             child.wait().unwrap();
@@ -101,7 +102,7 @@ fn consume_with_a_group_is_killed() {
                 .take(fastrand::u64(..100_000))
                 .read_to_end(&mut printed)
                 .unwrap();
-            std::thread::sleep(Duration::from_micros(fastrand::u64(..3_000)));
+            vary_timing(Duration::from_micros(fastrand::u64(..3_000)));
             child.kill().unwrap();
         }
         stdout.read_to_end(&mut printed).unwrap();

@@ -3,6 +3,8 @@
 use crate::commands::{files, objects};
 use crate::errors::refused;
 use crate::process::{Run, feed, on, piped, run, with_topic};
+use crate::support::delay::let_expire;
+use crate::support::wait::ThreadWatch;
 use crate::support::{TempDir, skip};
 use annals::{Broker, Durability, Maintenance, Record, StartAt};
 use std::fs;
@@ -10,6 +12,9 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+
+/// A little more than the time between two commits of the tool.
+const COMMIT_INTERVAL: Duration = Duration::from_millis(1_100);
 
 /// The topic `orders` with one record that was not synced, as a killed service leaves it.
 fn after_a_kill() -> (TempDir, PathBuf) {
@@ -166,8 +171,9 @@ fn a_service_starts_while_the_output_of_a_group_is_blocked() {
 fn records_that_wait_in_the_pipe_are_not_committed() {
     let (_dir, data, _) = with_backlog();
     let mut child = blocked(&data, "consume orders --group g --max 100");
-    // The reader is slow, and then fails.
-    std::thread::sleep(Duration::from_millis(1_500));
+    // The reader is slow, and fails when the tool has done all that it can do.
+    let_expire(COMMIT_INTERVAL);
+    ThreadWatch::of_process(child.id()).wait_until_blocked();
     drop(child.stdout.take());
     child.wait().unwrap();
     assert_eq!(committed(&data), 0);
@@ -177,7 +183,7 @@ fn records_that_wait_in_the_pipe_are_not_committed() {
 fn a_group_commits_before_the_end() {
     let (_dir, data, _) = with_backlog();
     let mut child = blocked(&data, "consume orders --group g");
-    std::thread::sleep(Duration::from_millis(1_100));
+    let_expire(COMMIT_INTERVAL);
     let mut half = child.stdout.as_mut().unwrap().take(505_000);
     io::copy(&mut half, &mut io::sink()).unwrap();
     child.kill().unwrap();

@@ -6,6 +6,8 @@
 use crate::errors::refused;
 use crate::process::{Run, tool};
 use crate::support::TempDir;
+use crate::support::delay::pace;
+use crate::support::wait::retry;
 use annals::cluster::{ClusterDescription, Remote};
 use annals::{Broker, Record, StartAt, Topic, TopicOptions};
 use std::net::TcpListener;
@@ -16,6 +18,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const PARTITIONS: u32 = 6;
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A process that is killed when it is dropped.
 struct Process(Child);
@@ -73,19 +76,15 @@ impl Machines {
 
     /// Waits until a broker says that the cluster is healthy, and meets a condition.
     fn wait_until(&self, index: usize, is_reached: impl Fn(&ClusterDescription) -> bool) {
-        let started = Instant::now();
-        loop {
+        retry(TIMEOUT, || {
             let cluster = Remote::connect(&self.cluster[index], None).and_then(|it| it.describe());
-            if let Ok(cluster) = &cluster
-                && cluster.problems().is_empty()
-                && cluster.tolerated_failures() == 1
-                && is_reached(cluster)
-            {
-                return;
+            let is_healthy =
+                |it: &ClusterDescription| it.problems().is_empty() && it.tolerated_failures() == 1;
+            match cluster {
+                Ok(cluster) if is_healthy(&cluster) && is_reached(&cluster) => Ok(()),
+                other => Err(format!("{other:#?}")),
             }
-            assert!(started.elapsed().as_secs() < 120, "{cluster:#?}");
-            thread::sleep(Duration::from_millis(200));
-        }
+        });
     }
 
     fn grow(&self) -> Run {
@@ -108,7 +107,7 @@ fn write(client: &Broker, topic: &Topic, partition: u32, is_done: &AtomicBool) -
             assert_eq!(receipt.wait().expect("no write fails").offset(), count);
             count += 1;
         }
-        thread::sleep(Duration::from_millis(10));
+        pace(Duration::from_millis(10));
     }
     count
 }
@@ -120,15 +119,8 @@ fn no_write_fails_in_a_rolling_upgrade() {
     let (first, machines) = (old.as_deref().unwrap_or(new), Machines::new());
     let mut brokers = [0, 1, 2].map(|index| Some(machines.start(first, index)));
     machines.wait_until(0, |_| true);
-    let started = Instant::now();
-    let client = loop {
-        // The servers begin to listen a moment after their brokers have opened.
-        match Broker::connect(machines.kafka.join(",")) {
-            Ok(client) => break client,
-            Err(error) => assert!(started.elapsed().as_secs() < 120, "{error}"),
-        }
-        thread::sleep(Duration::from_millis(200));
-    };
+    // The servers begin to listen a moment after their brokers have opened.
+    let client = retry(TIMEOUT, || Broker::connect(machines.kafka.join(",")));
     let options = TopicOptions::new().partitions(PARTITIONS);
     let orders = client.create_topic("orders", options).unwrap();
 
@@ -173,7 +165,7 @@ fn no_write_fails_in_a_rolling_upgrade() {
     let mut consumer = consumer.start_at(StartAt::Earliest).build().unwrap();
     let (mut read, started) = (vec![0_u64; PARTITIONS as usize], Instant::now());
     while read != counts {
-        assert!(started.elapsed().as_secs() < 120, "{read:?} of {counts:?}");
+        assert!(started.elapsed() < TIMEOUT, "{read:?} of {counts:?}");
         for record in &consumer.poll(Duration::from_secs(1)).unwrap() {
             let count = &mut read[record.partition() as usize];
             assert_eq!(record.value(), count.to_string().as_bytes());

@@ -1,6 +1,7 @@
 //! Connections that break, and brokers that are gone or hostile.
 
 use super::*;
+use crate::support::delay::be_slow;
 use annals::disk::SimDisk;
 use annals::{Reset, StartAt};
 use kafka_wire::metadata_response::MetadataResponseBroker;
@@ -11,6 +12,7 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::thread;
+use std::time::Instant;
 
 const PRODUCE: u16 = 0;
 const FETCH: u16 = 1;
@@ -621,7 +623,7 @@ fn a_response_that_drips_is_given_up() {
         let mut bytes = [0, 1].into_iter().cycle();
         while socket.write_all(&[bytes.next().unwrap()]).is_ok() {
             assert!(start.elapsed() < LONG, "the client still waits");
-            thread::sleep(Duration::from_millis(20));
+            be_slow(Duration::from_millis(20));
         }
     });
     let options = ClientOptions::new().timeout(Duration::from_secs(1));

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::connect::{PollNow, count_now, or_connected};
+use crate::support::delay::let_expire;
 use annals::{
     Assignor, Compaction, Compression, Header, Isolation, Retention, StartAt, Timestamp,
     TimestampSource,
@@ -214,7 +215,7 @@ fn a_late_member_commits_while_it_is_alone_and_then_loses_its_partitions() -> Re
     let limit = Duration::from_millis(300);
     let mut late = member.clone().poll_interval_max(limit).build()?;
     assert_eq!(late.poll(LONG)?.len(), 1);
-    std::thread::sleep(2 * limit);
+    let_expire(2 * limit);
     broker.maintain();
     late.commit().wait()?;
 

@@ -12,11 +12,14 @@ mod cluster;
 mod faults;
 mod handles;
 mod security;
+#[path = "../support/mod.rs"]
+mod support;
 
 use annals::client::ClientOptions;
 use annals::kafka::{KafkaOptions, KafkaServer};
 use annals::{Broker, ErrorKind, Partition, Record, Result, TopicOptions};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use support::wait::wait_until;
 
 /// Longer than anything takes on a busy machine.
 const LONG: Duration = Duration::from_secs(60);
@@ -54,13 +57,4 @@ fn values(log: &Partition) -> Vec<String> {
 
 fn numbers(range: std::ops::Range<u64>) -> Vec<String> {
     range.map(|number| number.to_string()).collect()
-}
-
-#[track_caller]
-fn wait_until(what: &str, mut is_reached: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !is_reached() {
-        assert!(start.elapsed() < LONG, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }

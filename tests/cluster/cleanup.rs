@@ -1,10 +1,10 @@
 //! How the replicas remove records together.
 
 use crate::detach::kill;
-use crate::servers::{open, three, wait_for};
+use crate::servers::{open, three};
+use crate::support::wait::{wait_for, wait_until};
 use annals::cluster::{Cluster, MemoryNetwork};
 use annals::{Broker, Compaction, ErrorKind, Record, Result, Retention, Table, TopicOptions};
-use std::thread;
 use std::time::Duration;
 
 /// The keys of all records that a broker has in `prices`, with a `-` for a tombstone.
@@ -82,8 +82,20 @@ fn tombstones_are_removed_when_all_replicas_have_them() -> Result<()> {
         log.compact()
     };
     servers.iter().try_for_each(|it| compact(&it.broker))?;
-    // The leader looks for old tombstones every five seconds.
-    thread::sleep(Duration::from_secs(8));
+    // In each round, a leader deletes expired records and then purges old tombstones. So a whole
+    // round lies between two deletions. This topic has a partition in each shard.
+    let options = TopicOptions::new().retention(Retention::Age(Duration::from_secs(1)));
+    let rounds = broker.create_topic("rounds", options.partitions(3))?;
+    for round in 1..=2 {
+        let logs = [0, 1, 2].map(|number| rounds.partition(number).unwrap());
+        for log in &logs {
+            log.append([Record::new("42")]).wait()?;
+        }
+        wait_until("the records have expired", || {
+            logs.iter().all(|log| log.log_start_offset() == round)
+        });
+    }
+    compact(&broker)?;
     assert_eq!(keys(&broker)?, ["pear", "-apple", "plum"]);
 
     servers.push(open(&network, 3, away));

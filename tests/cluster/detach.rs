@@ -1,7 +1,8 @@
 //! The way back from a lost majority, and the backups of a cluster.
 
-use crate::servers::{Server, open_all, open_at, three, values, wait_for};
+use crate::servers::{Server, open_all, open_at, three, values};
 use crate::support::size;
+use crate::support::wait::wait_for;
 use annals::cluster::{Cluster, DetachReport, MemoryNetwork};
 use annals::disk::SimDisk;
 use annals::{Broker, ErrorKind, Record, Result, StartAt, TopicOptions};
@@ -380,7 +381,7 @@ fn a_broker_whose_replica_has_stopped_makes_no_backup() -> Result<()> {
         .broker
         .create_topic("orders", TopicOptions::new())?;
     let sick = &servers[1];
-    crate::servers::wait_for("topic", || sick.broker.topic("orders").ok());
+    wait_for("topic", || sick.broker.topic("orders").ok());
     let fault = annals::disk::Fault::new(annals::disk::Operation::Write);
     sick.disk.inject(fault.forever());
     orders.partition(0)?.append([Record::new("42")]).wait()?;

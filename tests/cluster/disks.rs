@@ -1,33 +1,50 @@
 //! A broker of a cluster spares its disk needless work, and reports a disk that fails.
 
-use crate::servers::{PATIENCE, Server, open_at, wait_for};
+use crate::servers::open_at;
+use crate::support::wait::{DEADLINE, wait_for, wait_until};
 use annals::cluster::{Cluster, MemoryNetwork};
 use annals::disk::{Fault, Operation, SimDisk};
 use annals::{BrokerOptions, ErrorKind, Record, TopicOptions};
-use std::thread;
 use std::time::Duration;
 
 #[test]
 fn each_start_spares_the_next_one_old_entries() {
     let network = MemoryNetwork::new();
-    let Server { disk, broker, .. } = open_at(&network, 1, "1", &[], SimDisk::new(1));
-    let checkpoint_len = |disk: &SimDisk| {
-        let catalog = disk
-            .root()
-            .open_directory("~cluster")
-            .unwrap()
-            .open_directory("0")
-            .unwrap();
-        catalog.open_read_only("checkpoint").unwrap().len().unwrap()
+    let disk = SimDisk::new(1);
+    let start = || open_at(&network, 1, "1", &[], disk.clone()).broker;
+    let create = |topic: &str| {
+        let broker = start();
+        broker.create_topic(topic, TopicOptions::new()).unwrap();
+        broker.close().unwrap();
     };
-    // The first checkpoint is written soon after the start.
-    thread::sleep(Duration::from_secs(1));
-    let len = checkpoint_len(&disk);
-    broker.create_topic("orders", TopicOptions::new()).unwrap();
-    broker.close().unwrap();
-    assert_eq!(checkpoint_len(&disk), len);
-    let _again = open_at(&network, 1, "1", &[], disk.clone());
-    wait_for("checkpoint", || (checkpoint_len(&disk) > len).then_some(()));
+    let is_in_checkpoint = |topic: &str| {
+        let cluster = disk.root().open_directory("~cluster").unwrap();
+        let file = cluster
+            .open_directory("0")
+            .unwrap()
+            .open_read_only("checkpoint")
+            .unwrap();
+        let mut bytes = vec![0; file.len().unwrap() as usize];
+        file.read_at(&mut bytes, 0).unwrap();
+        String::from_utf8_lossy(&bytes).contains(topic)
+    };
+    let restart_for_checkpoint = |topic: &str| {
+        let broker = start();
+        wait_until("the checkpoint has the topic", || is_in_checkpoint(topic));
+        broker.close().unwrap();
+    };
+    // The very first checkpoint is written for another reason.
+    create("orders");
+    restart_for_checkpoint("orders");
+
+    // A topic that is created right after a start may still get into the checkpoint of that start.
+    let mut topics = (0..).map(|number| format!("later-{number}"));
+    let later = wait_for("a topic that is only in the journal", || {
+        let topic = topics.next()?;
+        create(&topic);
+        (!is_in_checkpoint(&topic)).then_some(topic)
+    });
+    restart_for_checkpoint(&later);
 }
 
 #[test]
@@ -48,7 +65,7 @@ fn a_waiting_consumer_hears_that_the_disk_is_gone() {
     assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
     server.disk.inject(Fault::new(Operation::Any).forever());
     log.append([Record::new("a")]).wait().unwrap_err();
-    consumer.poll(PATIENCE).unwrap_err();
+    consumer.poll(DEADLINE).unwrap_err();
 }
 
 #[test]
@@ -89,7 +106,7 @@ fn a_new_broker_hears_that_old_records_do_not_fit() {
     let read = || {
         let cluster = Cluster::new(2, "2", network.transport("2"))
             .peers(["1"])
-            .open_timeout(PATIENCE);
+            .open_timeout(DEADLINE);
         let second = BrokerOptions::new()
             .cluster(cluster)
             .open_in(small.root())?;
@@ -97,7 +114,7 @@ fn a_new_broker_hears_that_old_records_do_not_fit() {
             .consumer()
             .assign([("orders", 0)])
             .build()?
-            .poll(PATIENCE)
+            .poll(DEADLINE)
     };
     let error = read().unwrap_err();
     assert!(error.to_string().contains("disk is full"), "{error}");

@@ -1,11 +1,11 @@
 //! The directories of a cluster of an earlier version are read, and can be used further.
 
 use crate::support::golden;
+use crate::support::wait::wait_until;
 use annals::cluster::{Cluster, MemoryNetwork};
 use annals::{Broker, CommittedOffset, Partition, Record, Result, Retention, TopicOptions};
 use std::path::Path;
 use std::thread;
-use std::time::{Duration, Instant};
 
 const PARTITION_COUNT: u32 = 3;
 
@@ -35,10 +35,9 @@ fn open(path: &Path) -> Result<Vec<Broker>> {
 
 /// The values of a replica, when it has `count` records.
 fn values(log: &Partition, count: u64) -> Result<Vec<String>> {
-    let start = Instant::now();
-    while log.durable_offset() < count && start.elapsed() < Duration::from_secs(60) {
-        thread::sleep(Duration::from_millis(10));
-    }
+    wait_until("the replica has all records", || {
+        log.durable_offset() >= count
+    });
     let mut values = Vec::new();
     for records in log.read(0) {
         let records = records?;

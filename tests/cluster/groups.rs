@@ -1,6 +1,8 @@
 //! The members of a group share its partitions across brokers, and keep its offsets.
 
-use crate::servers::{PATIENCE, Server, three, wait_for};
+use crate::servers::{Server, three};
+use crate::support::delay::let_expire;
+use crate::support::wait::{DEADLINE, spawn_until_blocked, wait_for, wait_until, wait_within};
 use annals::cluster::{Cluster, MemoryNetwork};
 use annals::{Broker, BrokerOptions, Consumer, ErrorKind, Record, Result, StartAt, TopicOptions};
 use std::collections::BTreeSet;
@@ -174,12 +176,34 @@ fn a_leader_that_was_cut_off_takes_no_partitions_away() {
             .for_each(|server| server.is_silent.store(is_silent, Ordering::Relaxed))
     };
     silence(true);
-    thread::sleep(Duration::from_secs(12));
+    // After ten seconds, a leader with a majority disconnects the members on a silent broker.
+    let_expire(Duration::from_secs(12));
     silence(false);
-    for _ in 0..300 {
-        thread::sleep(Duration::from_millis(10));
-        assert_eq!(consumers.each_mut().map(partitions_of), [1, 1]);
-    }
+    // If the leader has proposed that, all brokers apply it before they have this topic.
+    thread::scope(|scope| {
+        let sentinel = scope.spawn(|| {
+            for server in &servers {
+                wait_until("the cluster is healthy", || {
+                    server
+                        .cluster
+                        .describe()
+                        .is_ok_and(|it| it.problems().is_empty())
+                });
+            }
+            servers[0]
+                .broker
+                .create_topic("sentinel", TopicOptions::new())
+                .unwrap();
+            for server in &servers {
+                wait_for("topic", || server.broker.topic("sentinel").ok());
+            }
+        });
+        wait_within(2 * DEADLINE, "the sentinel", || {
+            let is_over = sentinel.is_finished();
+            assert_eq!(consumers.each_mut().map(partitions_of), [1, 1]);
+            is_over.then_some(())
+        });
+    });
 }
 
 #[test]
@@ -224,7 +248,7 @@ fn commits_in_an_outage_are_not_taken_for_stored() {
     old.commit().wait().unwrap();
     wait_for("partition", || (partitions_of(&mut new) == 1).then_some(()));
     // For five seconds, the last commit stands for an unchanged one.
-    thread::sleep(Duration::from_secs(5));
+    let_expire(Duration::from_secs(5));
     // The other brokers may have another offset by now. The start fails together with this commit.
     old.commit().wait().unwrap_err();
     assert_eq!(new.committed(("orders", 0)).unwrap(), None);
@@ -257,13 +281,17 @@ fn closing_waits_for_the_commit_of_a_partition_that_was_given_up() -> Result<()>
         .consumer()
         .group("workers")
         .subscribe(["orders"])
-        .auto_commit_every(PATIENCE)
+        .auto_commit_every(DEADLINE)
         .build()?;
-    assert_eq!(member.poll(PATIENCE)?.len(), 1);
+    assert_eq!(member.poll(DEADLINE)?.len(), 1);
     servers[0].is_silent.store(true, Ordering::Relaxed);
     member.subscribe(["others"])?;
-    let closing = thread::spawn(move || member.close());
-    thread::sleep(Duration::from_millis(300));
+    let (closing, watch) = spawn_until_blocked(move || member.close());
+    // Meanwhile, the broker tries to reach the others for several heartbeats.
+    let lost_count = || servers[0].lost_count.load(Ordering::Relaxed);
+    let before = lost_count();
+    wait_until("more frames are lost", || lost_count() >= before + 16);
+    watch.wait_until_blocked();
     assert!(!closing.is_finished(), "no other broker has the commit");
     servers[0].is_silent.store(false, Ordering::Relaxed);
     closing.join().unwrap()
@@ -284,7 +312,7 @@ fn a_stream_goes_on_at_another_broker_after_its_last_finished_record() -> Result
         let failed = wait_for("topic", || broker.topic("failed").ok());
         let stream = broker.consumer().group("g").events(&numbers)?;
         let mut stream = stream.dead_letters(&failed);
-        let [finished, unfinished] = [(); 2].map(|()| stream.poll(PATIENCE).unwrap().unwrap());
+        let [finished, unfinished] = [(); 2].map(|()| stream.poll(DEADLINE).unwrap().unwrap());
         assert_eq!([*finished, *unfinished], expected);
         finished.ack();
         stream.close_async().wait()?;

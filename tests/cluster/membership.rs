@@ -1,6 +1,8 @@
 //! Brokers found a cluster, join it, move and leave, and the replicas follow them.
 
-use crate::servers::{Server, open, open_all, open_at, three, values, wait_for};
+use crate::servers::{Server, open, open_all, open_at, three, values};
+use crate::support::delay::let_expire;
+use crate::support::wait::{spawn_until_blocked, wait_for, wait_until};
 use annals::cluster::{Cluster, Inbox, Lane, MemoryNetwork, Transport};
 use annals::disk::SimDisk;
 use annals::{BrokerOptions, ErrorKind, Record, Result, TopicOptions};
@@ -283,7 +285,16 @@ fn five_brokers_share_the_replicas() {
 
     // A broker that is removed cannot come back, and asks for it every 5 seconds.
     cluster.remove(5).unwrap();
-    thread::sleep(Duration::from_secs(6));
+    wait_until("broker 5 knows of its removal", || {
+        let readiness = servers[4].cluster.ensure_ready();
+        readiness.is_err_and(|error| error.to_string().contains("was removed"))
+    });
+    let_expire(Duration::from_secs(6));
+    // The catalog applies this after whatever the request has changed.
+    servers[0]
+        .broker
+        .create_topic("sentinel", TopicOptions::new())
+        .unwrap();
     // An async program can ask as well.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
@@ -338,12 +349,11 @@ fn a_broker_that_lags_spreads_a_new_topic_over_the_added_shards() -> Result<()> 
     let (_, lagging, disk) = open(4);
     is_closed.store(true, Ordering::Relaxed);
     wait_for("added shard", || founders[0].0.grow_shards(5).ok());
-    thread::scope(|scope| {
-        let creation = scope.spawn(|| lagging.create_topic("orders", TopicOptions::new()));
-        thread::sleep(Duration::from_millis(200));
-        is_closed.store(false, Ordering::Relaxed);
-        creation.join().unwrap()
-    })?;
+    let creator = lagging.clone();
+    let (creation, _) =
+        spawn_until_blocked(move || creator.create_topic("orders", TopicOptions::new()));
+    is_closed.store(false, Ordering::Relaxed);
+    creation.join().unwrap()?;
     let file = disk.root().open_directory("orders")?.open("topic")?;
     let mut settings = vec![0; file.len()? as usize];
     file.read_at(&mut settings, 0)?;

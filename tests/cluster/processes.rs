@@ -6,7 +6,9 @@
 //! ends with the test.
 
 use crate::history::{Event, violations};
+use crate::support::delay::{let_last, pace};
 use crate::support::process::is_root;
+use crate::support::wait::retry;
 use crate::support::{TempDir, own_process, size, skip, time_limit};
 use annals::cluster::{Cluster, Remote};
 use annals::{Broker, ErrorKind, Partition, Record, StartAt, TopicOptions};
@@ -270,12 +272,7 @@ impl Brokers {
     }
 
     fn wait_until(&mut self, what: &str, is_reached: impl Fn(&Heard, u32) -> bool) {
-        let started = Instant::now();
-        while !self
-            .running
-            .values()
-            .all(|process| is_reached(&self.heard.lock().unwrap(), process.life))
-        {
+        retry(PATIENCE, || {
             for (number, process) in &mut self.running {
                 let ended = process.child.try_wait().unwrap();
                 assert!(
@@ -284,13 +281,19 @@ impl Brokers {
                     self.faults
                 );
             }
-            assert!(
-                started.elapsed() < PATIENCE,
-                "{what}: not after {PATIENCE:?}. Before: {:#?}",
+            let heard = self.heard.lock().unwrap();
+            if self
+                .running
+                .values()
+                .all(|process| is_reached(&heard, process.life))
+            {
+                return Ok(());
+            }
+            Err(format!(
+                "waited in vain until {what}. Before: {:#?}",
                 self.faults
-            );
-            thread::sleep(Duration::from_millis(5));
-        }
+            ))
+        });
     }
 
     /// Waits until each writer has stored a record that it has begun to send after this moment.
@@ -331,7 +334,7 @@ impl Brokers {
                 self.faults
                     .push(format!("{some:?} are killed, and return after {pause:?}"));
                 some.iter().for_each(|number| self.kill(*number));
-                thread::sleep(pause);
+                let_last(pause);
                 some.iter().for_each(|number| self.open(*number));
             }
             4 => {
@@ -349,7 +352,7 @@ impl Brokers {
                     });
                 };
                 signal(Signal::STOP);
-                thread::sleep(pause);
+                let_last(pause);
                 signal(Signal::CONT);
             }
             6 => {
@@ -366,7 +369,7 @@ impl Brokers {
                     self.faults.push(format!(
                         "{first} can send 2 megabytes a second for {pause:?}"
                     ));
-                    thread::sleep(pause);
+                    let_last(pause);
                     run(&format!("tc -n {first} qdisc delete dev eth0 root"));
                 }
             }
@@ -382,7 +385,7 @@ impl Brokers {
                         "ip -n {from} neighbour replace 10.0.0.{to} lladdr 02:00:00:00:00:01 dev eth0 nud permanent"
                     ));
                 }
-                thread::sleep(pause);
+                let_last(pause);
                 for (from, to) in &cut {
                     run(&format!(
                         "ip -n {from} neighbour delete 10.0.0.{to} dev eth0"
@@ -587,7 +590,7 @@ fn write(log: &Partition, client: u32, is_over: &AtomicBool) {
             }
             return;
         }
-        thread::sleep(Duration::from_millis(random.u64(..10)));
+        pace(Duration::from_millis(random.u64(..10)));
     }
 }
 
@@ -618,15 +621,10 @@ fn read_new(broker: &Broker, client: u32, is_over: &AtomicBool) {
 
 /// Waits until the copy has all records, and reads them.
 fn read_all(log: &Partition, client: u32, partition: u32, end: u64) {
-    let started = Instant::now();
-    while log.log_end_offset() < end {
-        assert!(
-            started.elapsed() < PATIENCE,
-            "the copy ends at {} and not at {end}",
-            log.log_end_offset()
-        );
-        thread::sleep(Duration::from_millis(5));
-    }
+    retry(PATIENCE, || match log.log_end_offset() {
+        found if found < end => Err(format!("the replica ends at {found} and not at {end}")),
+        _ => Ok(()),
+    });
     for records in log.read(0) {
         for record in &records.unwrap() {
             say(&format!(

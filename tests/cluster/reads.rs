@@ -1,10 +1,11 @@
 //! Each broker can read all that was acknowledged, and shows nothing stale as current.
 
-use crate::servers::{open, three, wait_for};
+use crate::servers::{open, three};
+use crate::support::delay::let_expire;
+use crate::support::wait::{spawn_until_blocked, wait_for};
 use annals::disk::SimDisk;
 use annals::{ErrorKind, Record, Result, TopicOptions};
 use std::sync::atomic::Ordering;
-use std::thread;
 use std::time::Duration;
 
 #[test]
@@ -52,8 +53,10 @@ fn a_table_is_not_updated_while_its_broker_is_cut_off() -> Result<()> {
         .create_topic("prices", TopicOptions::new())?;
     let mut table = annals::Table::open(&prices)?;
     servers[0].is_silent.store(true, Ordering::Relaxed);
-    let updating = thread::spawn(move || table.update());
-    thread::sleep(Duration::from_secs(3));
+    let (updating, watch) = spawn_until_blocked(move || table.update());
+    // After two seconds, other calls make do with the last known offsets.
+    let_expire(Duration::from_secs(3));
+    watch.wait_until_blocked();
     assert!(!updating.is_finished());
     servers[0].is_silent.store(false, Ordering::Relaxed);
     updating.join().unwrap()

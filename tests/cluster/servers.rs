@@ -1,14 +1,12 @@
 //! Brokers of a cluster as threads of this process, with simulated disks and a network in memory.
 
+use crate::support::wait::wait_for;
 use annals::cluster::{Cluster, Inbox, Lane, MemoryNetwork, Transport};
 use annals::disk::SimDisk;
 use annals::{Broker, BrokerOptions, ErrorKind, Result};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
-
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A broker with what is needed to open it again.
 pub(crate) struct Server {
@@ -18,24 +16,32 @@ pub(crate) struct Server {
     pub(crate) broker: Broker,
     /// The others hear nothing of this broker.
     pub(crate) is_silent: Arc<AtomicBool>,
+    /// The frames that this broker has tried to send while it was silent.
+    pub(crate) lost_count: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
-struct Wire<T>(T, Arc<AtomicBool>);
+struct Wire<T> {
+    transport: T,
+    is_silent: Arc<AtomicBool>,
+    lost_count: Arc<AtomicU64>,
+}
 
 impl<T: Transport> Transport for Wire<T> {
     fn start(&self, inbox: Inbox) -> Result<()> {
-        self.0.start(inbox)
+        self.transport.start(inbox)
     }
 
     fn send(&self, to: &str, lane: Lane, frame: Vec<u8>) {
-        if !self.1.load(Ordering::Relaxed) {
-            self.0.send(to, lane, frame);
+        if self.is_silent.load(Ordering::Relaxed) {
+            self.lost_count.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.transport.send(to, lane, frame);
         }
     }
 
     fn close(&self) {
-        self.0.close();
+        self.transport.close();
     }
 }
 
@@ -51,8 +57,13 @@ pub(crate) fn open_at(
     disk: SimDisk,
 ) -> Server {
     let is_silent = Arc::<AtomicBool>::default();
+    let lost_count = Arc::<AtomicU64>::default();
     let opened = wait_for("free address", || {
-        let transport = Wire(network.transport(address), is_silent.clone());
+        let transport = Wire {
+            transport: network.transport(address),
+            is_silent: is_silent.clone(),
+            lost_count: lost_count.clone(),
+        };
         let cluster = Cluster::new(number, address, transport).peers(peers.iter().copied());
         match BrokerOptions::new()
             .cluster(cluster.clone())
@@ -72,6 +83,7 @@ pub(crate) fn open_at(
         cluster: opened.0,
         broker: opened.1,
         is_silent,
+        lost_count,
     }
 }
 
@@ -94,18 +106,6 @@ pub(crate) fn three() -> (MemoryNetwork, Vec<Server>) {
     let network = MemoryNetwork::new();
     let servers = open_all(&network, [1, 2, 3].map(SimDisk::new));
     (network, servers)
-}
-
-/// Calls `look` until it returns something.
-pub(crate) fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let start = Instant::now();
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(start.elapsed() < PATIENCE, "there is still no {what}");
-        thread::sleep(Duration::from_millis(10));
-    }
 }
 
 pub(crate) fn values(broker: &Broker, topic: &str) -> Vec<String> {

@@ -1,6 +1,7 @@
 //! Brokers that are closed, fall silent, or cannot go on.
 
-use crate::servers::{Server, three, values, wait_for};
+use crate::servers::{Server, three, values};
+use crate::support::wait::wait_for;
 use annals::cluster::{Cluster, ClusterDescription, Inbox, Lane, MemoryNetwork, Transport};
 use annals::disk::{Fault, Operation};
 use annals::{Broker, ErrorKind, Record, Result, TopicOptions};

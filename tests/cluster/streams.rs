@@ -1,8 +1,10 @@
 //! Stream processes on three brokers that are killed and cut off.
 
 use crate::detach::kill;
-use crate::servers::{Server, open, three, values, wait_for};
+use crate::servers::{Server, open, three, values};
+use crate::support::delay::vary_timing;
 use crate::support::size;
+use crate::support::wait::wait_for;
 use annals::cluster::Cluster;
 use annals::disk::SimDisk;
 use annals::streams::{Output, Process, Sliding, TestDriver, Windows};
@@ -137,7 +139,7 @@ fn each_alert_comes_once_although_brokers_are_killed() -> Result<()> {
         let (number, delay) = (victim.number, Duration::from_millis(random.u64(..60)));
         let broker = victim.broker.clone();
         let killer = thread::spawn(move || {
-            thread::sleep(delay);
+            vary_timing(delay);
             kill(victim)
         });
         pay(&servers[0].broker, round * PER_KILL..(round + 1) * PER_KILL)?;

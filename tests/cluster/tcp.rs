@@ -1,6 +1,7 @@
 //! Brokers and programs reach each other over TCP and TLS, and strangers stay out.
 
-use crate::servers::{values, wait_for};
+use crate::servers::values;
+use crate::support::wait::wait_for;
 use annals::cluster::{Cluster, Tls};
 use annals::{Broker, BrokerOptions, ErrorKind, Record, Result, TopicOptions};
 use std::net::{TcpListener, TcpStream};

@@ -1,6 +1,8 @@
 //! An acknowledged change reaches every broker, once and in order.
 
-use crate::servers::{Server, open, three, values, wait_for};
+use crate::servers::{Server, open, three, values};
+use crate::support::delay::pace;
+use crate::support::wait::wait_for;
 use annals::{ErrorKind, Record, Retention, TopicOptions};
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -212,13 +214,18 @@ fn what_fails_in_an_outage_is_overtaken_by_nothing() {
     let first = producer.send(&orders, Record::new("b")).unwrap();
     drop(producer.flush());
     let second = producer.send(&orders, Record::new("c")).unwrap();
+    // This append comes after the first record, so it fails after it. It can store nothing, and it
+    // tells the producer nothing, whose second record still lingers.
+    let sentinel = orders
+        .partition(0)
+        .unwrap()
+        .append_if(0, [Record::new("never")]);
     broker.delete_group("workers").unwrap_err();
     let committed = broker.describe_group("workers").unwrap().partitions[0]
         .committed
         .clone();
     assert_eq!(committed.map(|committed| committed.offset), Some(1));
-    // The first record has failed at about the same time, and the second one still lingers.
-    thread::sleep(Duration::from_secs(2));
+    assert_ne!(sentinel.wait().unwrap_err().kind(), ErrorKind::Conflict);
     servers[1..]
         .iter()
         .for_each(|server| server.is_silent.store(false, Ordering::Relaxed));
@@ -271,8 +278,10 @@ fn records_are_neither_lost_nor_doubled_when_leaders_die() {
             cluster,
             ..
         } = servers.remove(at);
+        let (sent, sends) = std::sync::mpsc::channel();
         let killer = thread::spawn(move || {
-            thread::sleep(Duration::from_millis(20));
+            // The leader dies while records are on their way.
+            sends.iter().take(100).for_each(drop);
             // What is not on the disk now never gets there.
             disk.stop_after(0);
             let image = disk.after_power_cut();
@@ -281,7 +290,8 @@ fn records_are_neither_lost_nor_doubled_when_leaders_die() {
         });
         let receipts: Vec<_> = (0..500)
             .map(|number| {
-                thread::sleep(Duration::from_micros(100));
+                pace(Duration::from_micros(100));
+                let _ = sent.send(());
                 producer
                     .send(&orders, Record::new(&format!("{round}/{number}")))
                     .unwrap()

@@ -6,6 +6,7 @@
 //! `commit_async` runs in a thread, so a seed does not always repeat a failure. The steps show it.
 
 use super::*;
+use crate::support::delay::vary_timing;
 use annals::{
     ConsumerOptions, Delivery, RecordStream, Transaction, TransactionalProducer, TypedTopic,
 };
@@ -170,7 +171,7 @@ impl World {
     /// May give the commit time to end. To wait for the receipt would tell the loop its outcome.
     fn may_end_commit(&mut self) {
         if self.receipt.is_some() && self.happens(2, "the commit gets time") {
-            std::thread::sleep(COMMIT_TIME);
+            vary_timing(COMMIT_TIME);
         }
     }
 

@@ -4,6 +4,7 @@
 use crate::support::fork::{NOT_EMULATED, in_a_child};
 use crate::support::loop_disk::{LoopDisk, write_mapped};
 use crate::support::process::{alone, is_root};
+use crate::support::wait::wait_until;
 use crate::support::{TempDir, skip, skip_if_emulated};
 use annals::disk::{Directory, RealDirectory, WriteMode};
 use annals::{Broker, Durability, ErrorKind, Maintenance, Partition, Record, TopicOptions};
@@ -11,7 +12,6 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
-use std::time::Duration;
 
 const NOBODY: u32 = 65534;
 
@@ -110,15 +110,15 @@ fn a_child_that_lives_longer_than_its_parent_is_named() {
                     in_a_child(move || {
                         let _inherited = lock;
                         fs::write(place.join("begun"), "").unwrap();
-                        while place.exists() && !place.join("end").exists() {
-                            std::thread::sleep(Duration::from_millis(5));
-                        }
+                        wait_until("the test ends", || {
+                            !place.exists() || place.join("end").exists()
+                        });
                         0
                     })
                 });
-                while !directory.path().join("begun").exists() {
-                    std::thread::sleep(Duration::from_millis(1));
-                }
+                wait_until("the child has begun", || {
+                    directory.path().join("begun").exists()
+                });
                 fs::write(directory.path().join("parent"), parent.to_string()).unwrap();
                 0
             });
@@ -131,9 +131,7 @@ fn a_child_that_lives_longer_than_its_parent_is_named() {
                 "{error}"
             );
             // When the child ends, so does its lock.
-            while directory.lock().is_err() {
-                std::thread::sleep(Duration::from_millis(5));
-            }
+            wait_until("the lock is free", || directory.lock().is_ok());
         },
     );
 }

@@ -175,7 +175,7 @@ fn a_file_that_another_program_holds_is_waited_for() -> Result<()> {
     let held = (options.read(true).share_mode(FILE_SHARE_READ)).open(path.join("a"))?;
     assert_eq!(directory.remove("a").unwrap_err().kind(), ErrorKind::Locked);
     std::thread::spawn(|| {
-        std::thread::sleep(std::time::Duration::from_millis(20));
+        crate::support::delay::let_last(std::time::Duration::from_millis(20));
         drop(held);
     });
     directory.remove("a")

@@ -1,6 +1,7 @@
 //! A commit is stored soon, and never before its records.
 
 use super::*;
+use crate::support::delay::be_slow;
 
 // SEMANTICS 30, 33
 #[test]
@@ -196,7 +197,7 @@ fn a_commit_does_not_wait_for_later_ones() {
     let topic = broker
         .create_topic("t", TopicOptions::new().partitions(2))
         .unwrap();
-    disk.on_sync(|| std::thread::sleep(Duration::from_millis(5)));
+    disk.on_sync(|| be_slow(Duration::from_millis(5)));
     let member = || {
         broker
             .consumer()

@@ -12,6 +12,8 @@ mod late_members;
 mod membership;
 mod positions;
 mod subscriptions;
+#[path = "../support/mod.rs"]
+mod support;
 
 use annals::disk::{Fault, Operation, SimDisk};
 use annals::{

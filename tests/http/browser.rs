@@ -3,13 +3,14 @@
 //! With `ANNALS_SCREENSHOTS=DIRECTORY`, the tests leave pictures of the console there.
 
 use crate::TIMEOUT;
+use crate::support::wait::try_within;
 use crate::support::{TempDir, skip};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Defines `$` for the first visible element that matches a selector and contains a text.
 const PRELUDE: &str = "
@@ -140,13 +141,14 @@ impl Browser {
 
     #[track_caller]
     pub(crate) fn wait(&mut self, condition: &str) {
-        let began = Instant::now();
-        while self.eval(&format!("Boolean({condition})")) != true {
-            if began.elapsed() > TIMEOUT {
-                let page = self.eval("document.body.innerText.slice(0, 3000)");
-                panic!("{condition} stays false on this page: {page}");
-            }
-            std::thread::sleep(Duration::from_millis(50));
+        let condition = format!("Boolean({condition})");
+        if let Err(error) = try_within(TIMEOUT, || {
+            (self.eval(&condition) == true)
+                .then_some(())
+                .ok_or("is false")
+        }) {
+            let page = self.eval("document.body.innerText.slice(0, 3000)");
+            panic!("{condition} {error} on this page: {page}");
         }
     }
 

@@ -1,21 +1,13 @@
 //! The probes, the description and the metrics of a broker in a cluster.
 
 use crate::browser::Browser;
-use crate::{TIMEOUT, json, mount, request, serve};
+use crate::support::wait::wait_until;
+use crate::{json, mount, request, serve};
 use annals::Broker;
 use annals::cluster::{Cluster, MemoryNetwork};
 use annals::http::Console;
 use serde_json::Value;
 use std::thread;
-use std::time::{Duration, Instant};
-
-fn wait_until(what: &str, has_happened: impl Fn() -> bool) {
-    let start = Instant::now();
-    while !has_happened() {
-        assert!(start.elapsed() < TIMEOUT, "waited in vain until {what}");
-        thread::sleep(Duration::from_millis(50));
-    }
-}
 
 #[test]
 fn probes_are_answered_before_the_broker_is_open_and_after_it_is_closed() {

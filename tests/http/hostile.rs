@@ -1,5 +1,7 @@
 //! Clients that try to read what they should not, or to use up the server.
 
+use crate::support::delay::{be_slow, pace};
+use crate::support::wait::wait_until;
 use crate::{TIMEOUT, broker, exchange, mount, request, serve, spawn_server};
 use annals::http::{Console, Host};
 use annals::{Broker, Record, TopicOptions};
@@ -7,7 +9,6 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const SHORT: Duration = Duration::from_millis(300);
@@ -161,7 +162,7 @@ fn silent_idle_and_trickling_clients_are_disconnected() {
         let began = Instant::now();
         while trickling.write_all(b"x").is_ok() {
             assert!(began.elapsed() < TIMEOUT, "it stays open");
-            sleep(SHORT / 10);
+            be_slow(SHORT / 10);
         }
     }
 }
@@ -172,7 +173,7 @@ fn a_client_that_keeps_asking_stays_connected() {
     let mut stream = send(serve_alone(broker(), timeout), "");
     for _ in 0..12 {
         write!(stream, "{GET_TOPICS}\r\n").unwrap();
-        sleep(timeout / 10);
+        pace(timeout / 10);
     }
     write!(stream, "{GET_TOPICS}connection: close\r\n\r\n").unwrap();
     let responses = String::from_utf8(read_until_closed(stream)).unwrap();
@@ -184,12 +185,10 @@ fn a_client_that_does_not_read_its_responses_is_disconnected() {
     let address = serve_alone(with_large_record(1_000_000), SHORT);
     let get = "GET /content?topic=large&partition=0&offset=0 HTTP/1.1\r\n\r\n";
     let mut stream = send(address, &get.repeat(100));
-    let began = Instant::now();
     // Unlike a read, a write shows that the connection is closed without helping the server.
-    while stream.write_all(b"\r\n").is_ok() {
-        assert!(began.elapsed() < TIMEOUT, "it stays open");
-        sleep(SHORT / 10);
-    }
+    wait_until("the connection is closed", || {
+        stream.write_all(b"\r\n").is_err()
+    });
     assert!(read_until_closed(stream).len() < 50_000_000);
 }
 
@@ -213,10 +212,7 @@ fn idle_connections_neither_pile_up_nor_lock_others_out() {
     };
     let open_count = || idle.iter().filter(|stream| is_open(stream)).count();
     // The response may arrive before the last connection is seen to be closed.
-    let began = Instant::now();
-    while open_count() > 63 && began.elapsed() < TIMEOUT {
-        sleep(SHORT / 10);
-    }
+    wait_until("connections are closed", || open_count() <= 63);
     assert_eq!(open_count(), 63);
 }
 
@@ -232,10 +228,9 @@ fn unread_responses_take_limited_memory_in_a_host_program() {
     }
     assert_eq!(request(address, "/metrics").0, 200);
     drop(stalled);
-    let began = Instant::now();
-    while read_status(&mut send(address, get)) != 200 {
-        assert!(began.elapsed() < TIMEOUT, "the memory is not released");
-    }
+    wait_until("the memory is released", || {
+        read_status(&mut send(address, get)) == 200
+    });
 }
 
 #[test]
@@ -267,11 +262,9 @@ fn a_flood_of_requests_takes_few_threads_and_a_short_queue_in_a_host_program() {
         stream.set_nonblocking(false).unwrap();
         is_answered
     };
-    let began = Instant::now();
-    while threads.load(Relaxed) < 4 || clients.iter().filter(|it| is_answered(it)).count() < 4 {
-        assert!(began.elapsed() < TIMEOUT, "no request is refused");
-        sleep(SHORT / 10);
-    }
+    wait_until("requests are refused", || {
+        threads.load(Relaxed) >= 4 && clients.iter().filter(|it| is_answered(it)).count() >= 4
+    });
     assert_eq!(threads.load(Relaxed), 4);
     drop(release);
     let statuses: Vec<_> = clients.iter_mut().map(read_status).collect();

@@ -143,6 +143,14 @@ impl<S: Read + Write> Client<S> {
     }
 
     #[track_caller]
+    /// Makes many round trips. Meanwhile, the server begins what other clients have sent before.
+    /// The busier the machine is, the longer they take.
+    pub fn let_earlier_requests_arrive(&mut self) {
+        for _ in 0..100 {
+            self.topic_names();
+        }
+    }
+
     pub fn topic_names(&mut self) -> Vec<String> {
         let response = self.call(12, message!(MetadataRequest { topics: None }));
         let names = response.topics.into_iter().map(|topic| topic.name.unwrap());

@@ -1,6 +1,7 @@
 //! Bad frames and the limits of connections. A client that breaks a rule harms only itself.
 
 use crate::client::*;
+use crate::support::wait::spawn_until_blocked;
 use crate::{Fixture, wait_for};
 use annals::kafka::{KafkaOptions, KafkaServer};
 use annals::{Broker, ErrorKind};
@@ -163,8 +164,9 @@ fn large_requests_wait_for_memory_and_small_ones_do_not() {
         (base_offsets(&reader.fetch("orders", 1, 0)) == [0]).then_some(())
     });
     let mut waiting = fixture.client();
-    let sender = std::thread::spawn(move || waiting.produce("orders", 0, large_batch(100_000)));
-    std::thread::sleep(Duration::from_millis(50));
+    let (sender, _) =
+        spawn_until_blocked(move || waiting.produce("orders", 0, large_batch(100_000)));
+    reader.let_earlier_requests_arrive();
     assert_eq!(reader.produce("orders", 0, batch()), (0, 0));
     drop(hog);
     assert_eq!(sender.join().unwrap(), (0, 3));

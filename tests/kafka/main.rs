@@ -15,13 +15,16 @@ mod records;
 mod rights;
 mod security;
 mod shares;
+#[path = "../support/mod.rs"]
+mod support;
 mod transactions;
 mod versions;
 
 use annals::kafka::{KafkaOptions, KafkaServer};
 use annals::{Broker, TopicOptions};
 use client::Client;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use support::wait::wait_for;
 
 /// Longer than anything takes on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -47,17 +50,5 @@ impl Fixture {
 
     fn client(&self) -> Client {
         Client::connect(self.server.address())
-    }
-}
-
-#[track_caller]
-fn wait_for<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
-    let start = Instant::now();
-    loop {
-        if let Some(found) = find() {
-            return found;
-        }
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(5));
     }
 }

@@ -344,9 +344,17 @@ fn min_bytes_delays_a_fetch_only_at_the_end_of_the_log() {
     let len = batch().len() as i32;
     writer.produce("orders", 0, batch());
     let mut request = fetch("orders", 0, 0);
-    (request.min_bytes, request.max_wait_ms) = (2 * len, 8000);
+    (request.min_bytes, request.max_wait_ms) = (2 * len, 50);
+    let start = Instant::now();
+    assert_eq!(
+        base_offsets(&fetched(reader.call(12, request.clone()))),
+        [0]
+    );
+    assert!(start.elapsed() >= Duration::from_millis(50));
+
+    request.max_wait_ms = 8000;
     reader.send(12, &request);
-    std::thread::sleep(Duration::from_millis(30));
+    writer.let_earlier_requests_arrive();
     writer.produce("orders", 0, batch());
     assert_eq!(base_offsets(&fetched(reader.receive(12))), [0, 3]);
 

@@ -5,6 +5,7 @@ use crate::model::{Model, RESULTS, Status, TOPICS};
 use crate::operators::{self, Backup};
 use crate::readers::Readers;
 use crate::site::{HOME, Site, TIMEOUT};
+use crate::support::delay::{let_last, pace, vary_timing};
 use crate::writers::{TRANSACTION_TIMEOUT, Writers};
 use annals::{Broker, Clock, Error, ErrorKind, Result, Timestamp, Topic};
 use std::collections::BTreeSet;
@@ -180,7 +181,7 @@ impl World {
                 self.advance(Duration::from_secs(1));
             } else {
                 assert!(start.elapsed() < TIMEOUT, "after {round} rounds: {problem}");
-                thread::sleep(Duration::from_millis(round.min(100)));
+                pace(Duration::from_millis(round.min(100)));
                 self.advance(Duration::from_millis(10 * round.min(10)));
                 self.program.maintain();
             }
@@ -410,10 +411,10 @@ impl History {
             if fault == Feature::FullDisk {
                 let disk = site.disk(index);
                 disk.set_budget(disk.used_bytes());
-                thread::sleep(20 * delay);
+                let_last(20 * delay);
                 return disk.set_budget(u64::MAX);
             }
-            thread::sleep(delay);
+            vary_timing(delay);
             if fault == Feature::NewLeader {
                 site.depose_leader(choice as usize);
             } else {

@@ -1,6 +1,8 @@
 //! The brokers of a history, with their disks and their network.
 
 use crate::features::{Feature, Mode};
+use crate::support::delay::let_last;
+use crate::support::wait::wait_within;
 use annals::cluster::{Cluster, Inbox, Lane, MemoryNetwork, Transport};
 use annals::disk::SimDisk;
 use annals::kafka::{KafkaOptions, KafkaServer, MissingTopics};
@@ -11,26 +13,13 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Longer than anything takes on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The index of the broker that the program has opened, or is connected to.
 pub const HOME: usize = 0;
-
-/// Calls `find` until it returns something.
-#[track_caller]
-pub fn wait_for<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
-    let start = Instant::now();
-    loop {
-        if let Some(found) = find() {
-            return found;
-        }
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting for {what}");
-        thread::sleep(Duration::from_millis(10));
-    }
-}
 
 pub struct Site {
     mode: Mode,
@@ -150,7 +139,7 @@ impl Site {
     /// Waits until any one broker of a cluster may fail.
     pub fn wait_for_replicas(&self) {
         if let Some(cluster) = self.with(HOME, |server| server.cluster.clone()) {
-            wait_for("three replicas", || {
+            wait_within(TIMEOUT, "three replicas", || {
                 (cluster.describe().ok()?.tolerated_failures() == 1).then_some(())
             });
         }
@@ -162,7 +151,7 @@ impl Site {
 
     pub fn open(&self, index: usize, disk: SimDisk) {
         let is_silent = Arc::<AtomicBool>::default();
-        let mut server = wait_for("the address", || {
+        let mut server = wait_within(TIMEOUT, "the address", || {
             let cluster = (self.mode == Mode::Cluster).then(|| {
                 let address = self.number(index).to_string();
                 let link = Link(self.network.lock().transport(&address), is_silent.clone());
@@ -233,10 +222,10 @@ impl Site {
             let shards = Vec::from_iter(description.all_shards());
             shards[choice % shards.len()].leader
         };
-        let old = wait_for("a leader", || leader_at(HOME));
+        let old = wait_within(TIMEOUT, "a leader", || leader_at(HOME));
         let index = (0..3).find(|it| self.number(*it) == old).unwrap();
         self.with(index, |server| server.is_silent.store(true, SeqCst));
-        wait_for("a new leader", || {
+        wait_within(TIMEOUT, "a new leader", || {
             leader_at((index + 1) % 3).filter(|new| *new != old)
         });
         self.with(index, |server| server.is_silent.store(false, SeqCst));
@@ -259,7 +248,7 @@ impl Site {
     /// Loses for a moment all that a broker sends to the others of its cluster.
     pub fn lose_messages(&self, index: usize) {
         self.with(index, |server| server.is_silent.store(true, SeqCst));
-        thread::sleep(Duration::from_millis(20));
+        let_last(Duration::from_millis(20));
         self.with(index, |server| server.is_silent.store(false, SeqCst));
     }
 }

@@ -6,6 +6,7 @@ use crate::kafka::{self, BatchHeader, Connection};
 use crate::model::{Id, Place, Presence, RESULTS, Status, TOPICS, TransactionId};
 use crate::operators::BATCH_BYTES_MAX;
 use crate::site::TIMEOUT;
+use crate::support::delay::pace;
 use annals::{
     Compression, Durability, Error, ErrorKind, RecordBuf, Result, Retention, Topic,
     TransactionalProducer,
@@ -544,7 +545,7 @@ pub fn call<R: RequestResponsePair>(
             trace!(world, "    error code {code}");
             return Err(code);
         }
-        thread::sleep(Duration::from_millis(attempt.min(50)));
+        pace(Duration::from_millis(attempt.min(50)));
     }
     unreachable!()
 }

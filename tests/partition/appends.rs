@@ -1,6 +1,8 @@
 //! An append stores a whole batch at the end of the log, or nothing.
 
 use super::*;
+use crate::support::delay::let_last;
+use crate::support::wait::wait_until;
 
 /// A thread uses the memory of one append for the next one.
 #[test]
@@ -82,15 +84,9 @@ fn the_next_file_of_a_fast_log_is_prepared_and_is_no_damage() {
     let append =
         |count| (0..count).for_each(|_| drop(log.append([Record::new(&vec![7; 1_000_000])])));
     append(6);
-    let started = Instant::now();
-    while len_of(&disk, "new-2") != Some(4 << 20) {
-        assert!(
-            started.elapsed() < Duration::from_secs(20),
-            "{:?}",
-            disk.files()
-        );
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    wait_until("the next file is prepared", || {
+        len_of(&disk, "new-2") == Some(4 << 20)
+    });
     log.flush().wait().unwrap();
     assert_eq!(log.verify().unwrap(), []);
     // Damage of the last batch is found where it is.
@@ -259,7 +255,6 @@ fn a_fast_log_uses_all_space_of_the_disk() {
 
 /// Threads do everything at once with two partitions that may have one file open. None of them must wait for ever.
 fn stress(broker: &Broker) {
-    const PATIENCE: Duration = Duration::from_secs(60);
     let topic = broker
         .create_topic(
             "t",
@@ -308,14 +303,10 @@ fn stress(broker: &Broker) {
         })
     });
     let threads = Vec::from_iter(threads);
-    std::thread::sleep(Duration::from_secs(support::size(1, 3, 3)));
+    let_last(Duration::from_secs(support::size(1, 3, 3)));
     is_over.store(true, Relaxed);
-    let start = Instant::now();
     for thread in threads {
-        while !thread.is_finished() {
-            assert!(start.elapsed() < PATIENCE, "a thread does not end");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        wait_until("the thread ends", || thread.is_finished());
         thread.join().unwrap();
     }
     logs.iter()

@@ -1,6 +1,8 @@
 //! A reader gets each record once and in order, and lookups find the right record.
 
 use super::*;
+use crate::support::delay::pace;
+use crate::support::wait::spawn_until_blocked;
 
 #[test]
 fn a_reader_can_wait_for_records() {
@@ -27,7 +29,7 @@ fn a_reader_can_wait_for_records() {
     let threads = [log.clone(), Partition::open_read_only(&*directory).unwrap()].map(follow);
     for _ in 0..100 {
         log.append([Record::new("42")]).wait().unwrap();
-        std::thread::sleep(Duration::from_micros(300));
+        pace(Duration::from_micros(300));
     }
     threads
         .into_iter()
@@ -41,8 +43,7 @@ fn a_reader_can_wait_for_records() {
             None
         );
         let (sender, result) = std::sync::mpsc::channel();
-        std::thread::spawn(move || sender.send(receipt.wait()));
-        std::thread::sleep(Duration::from_millis(20));
+        spawn_until_blocked(move || sender.send(receipt.wait()));
         change();
         result
             .recv_timeout(Duration::from_secs(20))

@@ -1,6 +1,19 @@
 //! Records reach the disk in time, and a receipt or a flush says if they did not.
 
 use super::*;
+use crate::support::wait::{DEADLINE, ThreadWatch, spawn_until_blocked, wait_until};
+
+/// Calls `act`, and returns the background thread that syncs the disk because of that.
+fn syncing_thread(disk: &SimDisk, act: impl FnOnce()) -> ThreadWatch {
+    let (caller, (sender, threads)) = (std::thread::current().id(), crossbeam_channel::unbounded());
+    disk.on_sync(move || {
+        if std::thread::current().id() != caller {
+            let _ = sender.send(ThreadWatch::current());
+        }
+    });
+    act();
+    threads.recv_timeout(DEADLINE).expect("there is a sync")
+}
 
 /// The clock stands still, so no sync is due by its time.
 #[test]
@@ -8,22 +21,19 @@ fn the_background_thread_syncs_before_appends_have_to() {
     let options = Partition::options()
         .clock(Clock::manual(Timestamp::from_millis(0)))
         .unsynced_bytes_max(1 << 20);
+    let disk = SimDisk::new(1);
     let log = options
         .adjust(|settings| settings.durability(Durability::Written))
-        .open_in(SimDisk::new(1).root())
+        .open_in(disk.root())
         .unwrap();
     // The first segment is synced at once.
-    log.append([Record::new("first")]).wait().unwrap();
-    std::thread::sleep(Duration::from_millis(50));
+    let background = syncing_thread(&disk, || {
+        log.append([Record::new("first")]).wait().unwrap();
+    });
+    wait_until("the first record is synced", || log.durable_offset() == 1);
+    background.wait_until_blocked();
     (0..750).for_each(|_| drop(log.append([Record::new(&[0; 1000])])));
-    let started = Instant::now();
-    while log.durable_offset() <= 1 {
-        assert!(
-            started.elapsed() < Duration::from_secs(20),
-            "more than 3/4 of the limit wait for a sync"
-        );
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    wait_until("3/4 of the limit start a sync", || log.durable_offset() > 1);
 }
 
 #[test]
@@ -49,15 +59,12 @@ fn an_append_at_the_limit_goes_on_when_one_segment_is_synced() {
     let [syncer, appender] = [log.clone(), log.clone()];
     let syncs = disk.count(Operation::Sync);
     let syncer = std::thread::spawn(move || syncer.maintain());
-    while disk.count(Operation::Sync) == syncs {
-        std::thread::yield_now();
-    }
+    wait_until("the sync has begun", || disk.count(Operation::Sync) > syncs);
     let (done, is_done) = crossbeam_channel::bounded(1);
-    std::thread::spawn(move || {
+    spawn_until_blocked(move || {
         append(&appender);
         done.send(())
     });
-    std::thread::sleep(Duration::from_millis(20));
     assert!(is_done.is_empty(), "the limit is reached");
     (0..3).for_each(|_| permit.send(()).unwrap());
     is_done
@@ -71,9 +78,10 @@ fn an_append_at_the_limit_goes_on_when_one_segment_is_synced() {
 #[test]
 fn a_burst_is_synced_when_many_files_are_full_or_a_second_is_over() {
     let clock = Clock::manual(Timestamp::from_millis(0));
+    let disk = SimDisk::new(1);
     let broker = Broker::options()
         .clock(clock.clone())
-        .open_in(SimDisk::new(1).root())
+        .open_in(disk.root())
         .unwrap();
     let options = TopicOptions::new()
         .durability(Durability::Written)
@@ -86,21 +94,13 @@ fn a_burst_is_synced_when_many_files_are_full_or_a_second_is_over() {
     // Five of these fill a file.
     let append =
         |count| (0..count).for_each(|_| drop(log.append([Record::new(&vec![0; 1_000_000])])));
-    let synced_to = |offset| {
-        let started = Instant::now();
-        while log.durable_offset() < offset {
-            assert!(
-                started.elapsed() < Duration::from_secs(20),
-                "offset {offset} is not synced"
-            );
-            std::thread::sleep(Duration::from_millis(1));
-        }
-    };
+    let synced_to =
+        |offset| wait_until("the records are synced", || log.durable_offset() >= offset);
     // The first file is synced at once.
-    append(1);
+    let background = syncing_thread(&disk, || append(1));
     synced_to(1);
     append(39);
-    std::thread::sleep(Duration::from_millis(50));
+    background.wait_until_blocked();
     assert_eq!(log.durable_offset(), 1, "eight files can wait");
     append(1);
     synced_to(41);

@@ -1,6 +1,7 @@
 //! A real process looks for fraud, and is killed again and again.
 
 use crate::read;
+use crate::support::delay::vary_timing;
 use crate::support::{TempDir, own_process, repeat, size};
 use annals::streams::{Output, Sliding};
 use annals::{Broker, Record, RecordRef, Timestamp, TopicOptions};
@@ -142,7 +143,7 @@ fn each_alert_comes_once_however_often_the_process_is_killed() {
                 pay(&broker, random, &mut now);
                 broker.close().unwrap();
                 let mut worker = worker().stderr(Stdio::null()).spawn().unwrap();
-                std::thread::sleep(Duration::from_millis(random.u64(5..150)));
+                vary_timing(Duration::from_millis(random.u64(5..150)));
                 worker.kill().unwrap();
                 worker.wait().unwrap();
             }

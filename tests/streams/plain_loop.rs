@@ -11,6 +11,7 @@
 //!        +-----> visits --> ends
 //! ```
 
+use crate::support::delay::vary_timing;
 use crate::support::{repeat, size};
 use crate::{at, read, text};
 use annals::disk::{Fault, Operation, SimDisk};
@@ -314,7 +315,7 @@ impl World {
                 });
             }
             let appended = (0..random.usize(5..30)).try_for_each(|_| {
-                std::thread::sleep(Duration::from_micros(random.u64(..300)));
+                vary_timing(Duration::from_micros(random.u64(..300)));
                 self.append(broker, random)
             });
             is_done.store(true, Relaxed);

@@ -1,6 +1,7 @@
 //! Backups concurrent with writers, retention, compaction and a chain of stream processes.
 
 use crate::read;
+use crate::support::wait::wait_until;
 use crate::support::{TempDir, any_disk, repeat, size};
 use annals::disk::{Fault, Operation, SimDisk};
 use annals::streams::{Output, Process};
@@ -225,9 +226,9 @@ fn run(seed: u64) -> Result<u64> {
         let mut images = Vec::new();
         for _ in 0..BACKUP_COUNT {
             let goal = progress.written.load(SeqCst) + random.u64(..30);
-            while progress.written.load(SeqCst) < goal && !writer.is_finished() {
-                std::thread::sleep(Duration::from_millis(1));
-            }
+            wait_until("more is written", || {
+                progress.written.load(SeqCst) >= goal || writer.is_finished()
+            });
             if random.u8(..5) == 0 {
                 target = any_disk(seed);
             }

@@ -1,6 +1,7 @@
 //! Groups at work: members come, go, panic, are late, and are killed. Each record is handled at
 //! least once, and none is skipped.
 
+use crate::support::delay::be_slow;
 use crate::support::{TempDir, own_process, repeat, size};
 use annals::{Broker, Consumer, Durability, ErrorKind, Record, TopicOptions};
 use fastrand::Rng;
@@ -42,7 +43,7 @@ fn handle(
             .entry((record.partition(), record.offset()))
             .or_default() += 1
     });
-    std::thread::sleep(pause);
+    be_slow(pause);
     if dies {
         // Without the panic hook, which would print this each time.
         std::panic::resume_unwind(Box::new("on purpose"));
@@ -155,7 +156,7 @@ fn worker() {
                     std::io::stdout()
                         .write_all(lines.collect::<String>().as_bytes())
                         .unwrap();
-                    std::thread::sleep(Duration::from_millis(1));
+                    be_slow(Duration::from_millis(1));
                     member.commit().wait().unwrap();
                 }
             });

@@ -1,5 +1,6 @@
 //! One sync for many partitions: how many syncs work takes, and what the journal must not break.
 
+use crate::support::delay::be_slow;
 use crate::support::{TempDir, has_journal, journal_files, repeat, size};
 use crate::{clock, read};
 use annals::disk::{Directory, Fault, Operation, SimDisk};
@@ -221,7 +222,7 @@ fn threads_that_wait_for_their_own_partitions_share_syncs() -> Result<()> {
     let broker = Broker::options().open_in(disk.root())?;
     let topic = broker.create_topic("t", TopicOptions::new().partitions(16))?;
     flush_all(&broker, &topic, "a")?;
-    disk.on_sync(|| std::thread::sleep(Duration::from_millis(5)));
+    disk.on_sync(|| be_slow(Duration::from_millis(5)));
     let before = disk.count(Operation::Sync);
     std::thread::scope(|scope| {
         for number in 0..16 {

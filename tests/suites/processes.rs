@@ -2,6 +2,7 @@
 //! cut.
 
 use crate::read;
+use crate::support::delay::vary_timing;
 #[cfg(unix)]
 use crate::support::loop_disk::{Journal, LoopDisk};
 use crate::support::{TempDir, has_journal, own_process, repeat, size};
@@ -195,7 +196,7 @@ fn write_until(path: &Path, random: &mut Rng, crash: impl FnOnce(Child)) -> Vec<
     let lines = Mutex::new(vec![first]);
     std::thread::scope(|scope| {
         scope.spawn(|| output.for_each(|line| lines.lock().unwrap().push(line)));
-        std::thread::sleep(Duration::from_millis(random.u64(..100)));
+        vary_timing(Duration::from_millis(random.u64(..100)));
         // What is printed later may have been acknowledged by a disk without power.
         let before = lines.lock().unwrap().clone();
         crash(child);

@@ -217,6 +217,38 @@ fn no_file_names_a_place_of_one_machine() {
     }
 }
 
+/// A test that sleeps is slow on a fast machine, and passes or fails by luck on a slow one.
+#[test]
+fn tests_sleep_only_through_their_support() {
+    let mut problems = Vec::new();
+    for (path, text) in files(&["src", "tests"]) {
+        let is_exempt = path.starts_with("tests/support") || path.ends_with("structure.rs");
+        if is_exempt || path.extension().is_none_or(|extension| extension != "rs") {
+            continue;
+        }
+        // The unit tests of the cluster also have a `sleep` in simulated time, which is exact.
+        let call = if path.starts_with("src") {
+            "thread::sleep"
+        } else {
+            "sleep("
+        };
+        let mut is_test = path
+            .iter()
+            .any(|part| part == "tests" || part == "tests.rs");
+        for (number, line) in (1..).zip(text.lines()) {
+            is_test |= line == "mod tests {";
+            let mut before_calls = line.match_indices(call).map(|(at, _)| &line[..at]);
+            if is_test && before_calls.any(|before| !before.ends_with(char::is_alphabetic)) {
+                problems.push(format!("{}:{number}", path.display()));
+            }
+        }
+    }
+    assert!(
+        problems.is_empty(),
+        "use tests/support/wait.rs or delay.rs instead of sleep: {problems:#?}"
+    );
+}
+
 /// Each line of `docs/semantics.md` has a test with its number.
 #[test]
 fn each_line_of_the_semantics_has_a_test() {

@@ -1,6 +1,8 @@
 //! Several threads append, sync, read, delete and truncate one partition at once, until the power
 //! of the simulated disk is cut. Meanwhile another thread takes crash images and opens them.
 
+use crate::support::delay::{be_slow, vary_timing};
+use crate::support::wait::spawn_until_blocked;
 use crate::support::{repeat, repeat_for, size};
 use crate::{clock, read};
 use annals::disk::{Fault, Operation, SimDisk};
@@ -54,7 +56,7 @@ fn check(disk: &SimDisk, acknowledged: &[(u64, u64)]) {
 fn make_slow(disk: &SimDisk) {
     disk.on_sync(|| {
         if fastrand::u16(..) < 7 {
-            std::thread::sleep(Duration::from_millis(3))
+            be_slow(Duration::from_millis(3))
         } else {
             std::thread::yield_now()
         }
@@ -125,7 +127,7 @@ fn run(seed: u64) -> u64 {
         Ok(())
     };
     let delete_or_truncate = |random: &mut Rng| {
-        std::thread::sleep(Duration::from_micros(random.u64(..300)));
+        vary_timing(Duration::from_micros(random.u64(..300)));
         let offset = random.u64(log.log_start_offset()..=log.log_end_offset());
         if random.bool() {
             return log.delete_records(offset.saturating_sub(50)).map(drop);
@@ -168,9 +170,12 @@ fn a_failed_sync_fails_all_that_wait_for_it() {
     append(&log, Durability::Durable, 0, 100).unwrap();
     let receipts = ["a", "b", "c"].map(|value| log.append([Record::new(value)]));
     disk.inject(Fault::new(Operation::Sync));
-    // Meanwhile, the other threads begin to wait.
-    disk.on_sync(|| std::thread::sleep(Duration::from_millis(200)));
-    for thread in receipts.map(|receipt| std::thread::spawn(move || receipt.wait())) {
+    // The sync of the first thread lasts until the other threads wait for it.
+    let (release, released) = crossbeam_channel::bounded::<()>(0);
+    disk.on_sync(move || released.recv().unwrap_or_default());
+    let threads = receipts.map(|receipt| spawn_until_blocked(move || receipt.wait()).0);
+    drop(release);
+    for thread in threads {
         thread.join().unwrap().unwrap_err();
     }
     assert_eq!(log.durable_offset(), 1);

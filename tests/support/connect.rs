@@ -62,11 +62,7 @@ pub fn run<T>(test: impl FnOnce() -> T) -> T {
         let broker = Broker::connect(address).unwrap();
         for name in broker.groups().unwrap() {
             // A static member stays until its session ends.
-            let start = std::time::Instant::now();
-            while let Err(error) = broker.delete_group(&name) {
-                assert!(start.elapsed() < Duration::from_secs(120), "{error}");
-                std::thread::sleep(Duration::from_secs(1));
-            }
+            crate::support::wait::retry(Duration::from_secs(120), || broker.delete_group(&name));
         }
         for name in broker.topics().unwrap() {
             broker.delete_topic(&name).unwrap();

@@ -1,12 +1,12 @@
 //! A real file system in an image file, whose power can be cut.
 #![allow(unsafe_code, reason = "mapped memory")]
 
+use super::wait::{DEADLINE, retry};
 use super::{TempDir, skip};
 use annals::disk::File;
 use memmap2::MmapOptions;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 /// A mounted file system. Dropping it removes it.
 pub struct LoopDisk {
@@ -76,7 +76,9 @@ impl LoopDisk {
             .arg(self.path()))
         .expect("the file system can be shut down");
         close();
-        unmount(&self.path()).expect("all files on the disk are closed");
+        // The file system can be busy for a moment: a process that another thread has just started
+        // inherits open files.
+        retry(DEADLINE, || run(Command::new("umount").arg(self.path())));
         self.mount().expect("a file system that was mounted before");
     }
 
@@ -93,20 +95,6 @@ impl Drop for LoopDisk {
         // After a failure, a file on it may still be open.
         let _ = run(Command::new("umount").arg("-l").arg(self.path()));
     }
-}
-
-/// Unmounts a file system. It can be busy for a moment: a process that another thread has just
-/// started inherits open files.
-fn unmount(path: &Path) -> Result<(), String> {
-    let mut result = Ok(());
-    for _ in 0..200 {
-        result = run(Command::new("umount").arg(path));
-        if result.is_ok() {
-            break;
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    result
 }
 
 fn run(command: &mut Command) -> Result<(), String> {

@@ -10,6 +10,7 @@
 //! At full size, a suite goes on after a seed has failed, and lists such seeds at its end.
 #![allow(dead_code, unreachable_pub, reason = "shared by several test binaries")]
 
+pub mod delay;
 pub mod events;
 #[cfg(unix)]
 pub mod fork;
@@ -17,6 +18,7 @@ pub mod golden;
 #[cfg(unix)]
 pub mod loop_disk;
 pub mod process;
+pub mod wait;
 
 use annals::{PartitionOptions, TopicOptions};
 use std::any::Any;

@@ -223,10 +223,7 @@ fn old_replicas_are_freed_and_their_errors_kept() -> Result<()> {
     let old = Arc::downgrade(&orders.log(0)?);
     orders.renew_log(0, 0)?;
     // The background thread may be at work on it.
-    assert!((0..1000).any(|_| {
-        thread::sleep(Duration::from_millis(10));
-        old.strong_count() == 0
-    }));
+    crate::support::wait::wait_until("the old log is freed", || old.strong_count() == 0);
     assert_eq!(broker.close().unwrap_err().kind(), ErrorKind::TooLarge);
     Ok(())
 }

@@ -60,7 +60,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::thread;
 use std::time::Duration;
 
 const PARTITIONS: u32 = 2;
@@ -1721,8 +1720,7 @@ fn a_deletion_waits_for_a_running_checkpoint() {
         let queued = deletions.clone();
         world.disk(1).on_sync(move || {
             let stopping = stopping.clone();
-            let deletion = thread::spawn(move || stopping.stop());
-            thread::sleep(Duration::from_millis(50));
+            let (deletion, _) = crate::support::wait::spawn_until_blocked(move || stopping.stop());
             queued.lock().push((deletion.is_finished(), deletion));
         });
         machine.checkpoint().unwrap();
