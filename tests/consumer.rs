@@ -410,11 +410,11 @@ fn one_waiter_waits_for_many_partitions_and_no_wake_up_is_lost() {
 
 // SEMANTICS 40
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "it reads /proc")]
+#[cfg_attr(
+    any(not(target_os = "linux"), qemu),
+    ignore = "it reads the processor time in /proc"
+)]
 fn consumers_that_wait_cost_nothing() {
-    if crate::support::skip_if_emulated("qemu does not tell the processor time") {
-        return;
-    }
     // The processor time of other tests must not count.
     support::process::alone("consumers_that_wait_cost_nothing", wait_without_cost);
 }

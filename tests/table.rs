@@ -413,13 +413,10 @@ fn a_table_has_what_was_acknowledged() {
     }
 }
 
-/// The keys do not fit into the memory of one pass.
+/// The keys do not fit into the memory of one pass. That takes 200 MiB of them.
 #[test]
+#[ignore = "needs more time"]
 fn many_large_keys_are_compacted_in_several_passes() {
-    if support::size(0, 1, 1) == 0 {
-        // 200 MiB of keys take too long for the short form.
-        return;
-    }
     let directory = TempDir::new();
     let options = Partition::options()
         .settings(

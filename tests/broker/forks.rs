@@ -1,16 +1,11 @@
 //! A forked child gets errors from the handles of its parent, and does none of its work.
+//!
+//! Each test runs in a process of its own, because other tests must not hold locks during a fork.
 
 use super::*;
-use crate::support::fork::{NOT_EMULATED, exit_at_once, in_a_child_with};
+use crate::support::fork::{exit_at_once, in_a_child_with};
+use crate::support::process::alone;
 use crate::support::wait::wait_until;
-use crate::support::{process, skip_if_emulated};
-
-/// Runs a test in a process of its own, because other tests must not hold locks during a fork.
-fn alone(test: &str, act: impl FnOnce()) {
-    if !skip_if_emulated(NOT_EMULATED) {
-        process::alone(test, act);
-    }
-}
 
 use crate::support::size;
 use annals::{Consumer, Receipt, StartAt};
@@ -194,6 +189,7 @@ const CALLS: [(&str, Call); 49] = [
 
 /// A child has its own copies of all handles, but none of the threads. Two writers would store different records at the same offsets.
 #[test]
+#[cfg_attr(qemu, ignore = "qemu ignores MADV_WIPEONFORK")]
 fn a_forked_child_gets_an_error_from_each_call() {
     alone("forks::a_forked_child_gets_an_error_from_each_call", || {
         let (place, mut wrong) = (TempDir::new(), Vec::new());
@@ -243,6 +239,7 @@ fn a_forked_child_gets_an_error_from_each_call() {
 
 /// Nothing would look at the files for a child that waits, because it has no background thread.
 #[test]
+#[cfg_attr(qemu, ignore = "qemu ignores MADV_WIPEONFORK")]
 fn a_forked_child_cannot_follow_a_writer() {
     type Call = fn(&Broker, &Partition, &mut Consumer) -> Result<()>;
     let calls: [(&str, Call); 11] = [
@@ -294,6 +291,7 @@ fn a_forked_child_cannot_follow_a_writer() {
 
 /// A thread of the parent may hold any lock at the moment of the fork, and the work that is due belongs to the parent.
 #[test]
+#[cfg_attr(qemu, ignore = "qemu ignores MADV_WIPEONFORK")]
 fn a_forked_child_does_none_of_the_work_of_its_parent() {
     alone(
         "forks::a_forked_child_does_none_of_the_work_of_its_parent",
@@ -359,6 +357,7 @@ fn a_forked_child_does_none_of_the_work_of_its_parent() {
 
 /// A service opens its log too early, and becomes a daemon: it forks, and the parent ends.
 #[test]
+#[cfg_attr(qemu, ignore = "qemu ignores MADV_WIPEONFORK")]
 fn a_daemon_can_open_its_log_again() {
     alone("forks::a_daemon_can_open_its_log_again", || {
         let place = TempDir::new();
@@ -400,6 +399,7 @@ fn a_daemon_can_open_its_log_again() {
 
 /// The other threads of the parent hold locks at the moment of the fork. In the child, nobody will release them.
 #[test]
+#[cfg_attr(qemu, ignore = "qemu ignores MADV_WIPEONFORK")]
 fn a_child_that_is_forked_beside_busy_threads_can_end() {
     alone(
         "forks::a_child_that_is_forked_beside_busy_threads_can_end",

@@ -4,26 +4,14 @@ use super::*;
 use crate::support::size;
 use annals::disk::{Directory, RealDirectory};
 use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::os::unix::fs::{MetadataExt, chown};
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Gives a directory to a user and a group. Returns `false` if this process may not do that.
-fn give_away(path: &Path, user: u32, group: u32) -> bool {
-    let is_root = rustix::process::geteuid().is_root()
-        && std::os::unix::fs::chown(path, Some(user), Some(group)).is_ok();
-    if !is_root {
-        println!("skipped: files that root creates: it needs root");
-    }
-    is_root
-}
-
 #[test]
+#[ignore = "needs root"]
 fn root_gives_away_no_directory_that_a_link_leads_to() -> Result<()> {
     let (data, victim) = (TempDir::new(), TempDir::new());
-    if !give_away(&data, 1000, 1000) {
-        return Ok(());
-    }
+    chown(&data, Some(1000), Some(1000))?;
     let (directory, new, is_over) = (
         RealDirectory::open(&data)?,
         data.join("new"),
@@ -51,29 +39,29 @@ fn root_gives_away_no_directory_that_a_link_leads_to() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn root_does_not_lock_out_a_service_that_writes_by_its_group() -> Result<()> {
     let data = TempDir::new();
-    if give_away(&data, 0, 1000) {
-        fs::set_permissions(&data, std::os::unix::fs::PermissionsExt::from_mode(0o770))?;
-        RealDirectory::create(data.join("private"))?;
-        fs::create_dir(data.join("by the umask"))?;
+    chown(&data, Some(0), Some(1000))?;
+    fs::set_permissions(&data, std::os::unix::fs::PermissionsExt::from_mode(0o770))?;
+    RealDirectory::create(data.join("private"))?;
+    fs::create_dir(data.join("by the umask"))?;
+    assert_eq!(
+        fs::metadata(data.join("private"))?.mode(),
+        fs::metadata(data.join("by the umask"))?.mode()
+    );
+    Broker::open(&data)?
+        .create_topic("t", TopicOptions::new())?
+        .partition(0)?
+        .append([Record::new("a")])
+        .wait()?;
+    for (name, rights) in [("t", 0o070), ("t/0/tail-1", 0o060), ("~lock", 0o060)] {
+        let facts = fs::metadata(data.join(name))?;
         assert_eq!(
-            fs::metadata(data.join("private"))?.mode(),
-            fs::metadata(data.join("by the umask"))?.mode()
+            (facts.gid(), facts.mode() & 0o070),
+            (1000, rights),
+            "{name}"
         );
-        Broker::open(&data)?
-            .create_topic("t", TopicOptions::new())?
-            .partition(0)?
-            .append([Record::new("a")])
-            .wait()?;
-        for (name, rights) in [("t", 0o070), ("t/0/tail-1", 0o060), ("~lock", 0o060)] {
-            let facts = fs::metadata(data.join(name))?;
-            assert_eq!(
-                (facts.gid(), facts.mode() & 0o070),
-                (1000, rights),
-                "{name}"
-            );
-        }
     }
     Ok(())
 }

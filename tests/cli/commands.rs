@@ -728,13 +728,10 @@ fn partitions_of_a_damaged_topic_are_saved() {
 /// There are more partitions than files that the process may open.
 #[test]
 #[cfg_attr(
-    not(target_os = "linux"),
-    ignore = "it needs the bash and the limits of Linux"
+    any(not(target_os = "linux"), qemu),
+    ignore = "the bash of Linux has to start the tool directly"
 )]
 fn many_partitions_need_few_files() {
-    if crate::support::skip_if_emulated("bash would start the tool without the emulator") {
-        return;
-    }
     let (dir, data) = with_topic("many --partitions 100");
     let input = dir.join("input");
     fs::write(
@@ -861,13 +858,10 @@ fn help_has_examples() {
 
 #[test]
 #[cfg_attr(
-    not(target_os = "linux"),
-    ignore = "it needs the bash and the limits of Linux"
+    any(not(target_os = "linux"), qemu),
+    ignore = "the bash of Linux has to start the tool directly"
 )]
 fn bash_completes_commands_and_options() {
-    if crate::support::skip_if_emulated("bash would start the tool without the emulator") {
-        return;
-    }
     let script = r#"source <("$0" completions bash); COMP_WORDS=(annals "$@"); COMP_CWORD=$#
         _annals annals "${COMP_WORDS[-1]}" "${COMP_WORDS[-2]}"; echo "${COMPREPLY[@]}""#;
     for (words, expected) in [

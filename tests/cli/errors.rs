@@ -1,7 +1,7 @@
 //! Each row of the table of errors in `docs/tool.md`: what causes it, its exit code and its advice.
 
 use crate::process::{Run, feed, on, piped, run, tool, with_topic};
-use crate::support::{TempDir, skip};
+use crate::support::TempDir;
 use annals::{Broker, Partition, Record, TopicOptions};
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -379,14 +379,8 @@ fn standard_input_and_output_fail() {
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "it needs strace")]
+#[ignore = "needs strace"]
 fn the_disk_fails() {
-    if crate::support::skip_if_emulated("strace would see the calls of the emulator") {
-        return;
-    }
-    if Command::new("strace").arg("-V").output().is_err() {
-        return skip("the disk fails under the tool", "strace");
-    }
     for (error, calls, fault, args) in [
         (
             "no-space",
@@ -427,14 +421,8 @@ fn the_disk_fails() {
 
 /// A signal interrupts every second call of a kind. It is made again, and nobody notices.
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "it needs strace")]
+#[ignore = "needs strace"]
 fn interrupted_calls_are_no_errors() {
-    if crate::support::skip_if_emulated("strace would see the calls of the emulator") {
-        return;
-    }
-    if Command::new("strace").arg("-V").output().is_err() {
-        return skip("interrupted calls", "strace");
-    }
     for call in [
         "openat",
         "pread64",

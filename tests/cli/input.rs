@@ -11,13 +11,10 @@ use std::process::Command;
 
 #[test]
 #[cfg_attr(
-    not(target_os = "linux"),
-    ignore = "it needs the bash and the limits of Linux"
+    any(not(target_os = "linux"), qemu),
+    ignore = "the bash of Linux has to start the tool directly"
 )]
 fn an_endless_line_ends_the_command_with_little_memory() {
-    if crate::support::skip_if_emulated("bash would start the tool without the emulator") {
-        return;
-    }
     let (_dir, data) = with_topic("logs");
     let script = r#"ulimit -v 600000; cat <(echo short) /dev/zero | "$0" produce logs --dir "$1""#;
     let found = Command::new("bash")

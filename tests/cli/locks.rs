@@ -3,9 +3,9 @@
 use crate::commands::{files, objects};
 use crate::errors::refused;
 use crate::process::{Run, feed, on, piped, run, with_topic};
+use crate::support::TempDir;
 use crate::support::delay::let_expire;
 use crate::support::wait::ThreadWatch;
-use crate::support::{TempDir, skip};
 use annals::{Broker, Durability, Maintenance, Record, StartAt};
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read};
@@ -78,14 +78,8 @@ fn after_a_kill_everything_is_read_and_nothing_is_changed() {
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "it needs strace")]
+#[ignore = "needs strace"]
 fn consume_takes_no_lock_and_prints_only_what_is_on_the_disk() {
-    if crate::support::skip_if_emulated("strace would see the calls of the emulator") {
-        return;
-    }
-    if Command::new("strace").arg("-V").output().is_err() {
-        return skip("the system calls of consume", "strace");
-    }
     let (dir, data) = after_a_kill();
     let (tool, trace) = (on(&data, "consume orders"), dir.join("trace"));
     let strace = |option: &str| {

@@ -1,7 +1,7 @@
 //! Root works on the data of a service, which runs as another user.
 
 use crate::process::{Run, feed, on, run};
-use crate::support::{TempDir, skip};
+use crate::support::TempDir;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
@@ -21,17 +21,13 @@ fn as_service(data: &Path, args: &str) -> Run {
 }
 
 /// A data directory of the service with the topic `orders`.
-fn of_service(test: &str) -> Option<(TempDir, PathBuf)> {
-    if !rustix::process::geteuid().is_root() {
-        skip(test, "root");
-        return None;
-    }
+fn of_service() -> (TempDir, PathBuf) {
     let dir = TempDir::new();
     let data = dir.join("data");
     fs::create_dir(&data).unwrap();
     chown(&data, Some(SERVICE), Some(SERVICE)).unwrap();
     as_service(&data, "topic create orders --partitions 2").ok();
-    Some((dir, data))
+    (dir, data)
 }
 
 fn check_owner(path: &Path, command: &str) {
@@ -50,10 +46,9 @@ fn check_owner(path: &Path, command: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn root_does_no_harm_to_the_data_of_a_service() {
-    let Some((dir, data)) = of_service("root works on the data of a service") else {
-        return;
-    };
+    let (dir, data) = of_service();
     let copy = dir.join("copy");
     for command in [
         "topic create more",
@@ -79,10 +74,9 @@ fn root_does_no_harm_to_the_data_of_a_service() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_error_names_file_owner_and_user() {
-    let Some((_dir, data)) = of_service("a file of root in the data of a service") else {
-        return;
-    };
+    let (_dir, data) = of_service();
     let file = data.join("orders/topic");
     chown(&file, Some(0), Some(0)).unwrap();
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();

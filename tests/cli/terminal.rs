@@ -2,30 +2,26 @@
 
 use crate::errors::refused;
 use crate::process::{Run, feed, run, tool, with_topic};
-use crate::support::skip;
 use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 /// Starts a command line of the shell on a terminal. `$annals` is the tool.
-fn on_terminal(data: &Path, command: &str) -> Option<Child> {
+fn on_terminal(data: &Path, command: &str) -> Child {
     let tool = tool("");
     let words: Vec<_> = [tool.get_program()]
         .into_iter()
         .chain(tool.get_args())
         .collect();
-    let child = Command::new("script")
+    Command::new("script")
         .args(["-qec", command, "/dev/null"])
         .env("annals", words.join(" ".as_ref()))
         .env("ANNALS_DIR", data)
         .env("TERM", "xterm")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
-        .spawn();
-    if child.is_err() {
-        skip("the tool on a terminal", "script (package bsdutils)");
-    }
-    child.ok()
+        .spawn()
+        .expect("`script` of util-linux is installed")
 }
 
 /// Waits for the end. A terminal shows both outputs, so all its text is in `err`.
@@ -41,6 +37,7 @@ fn screen(mut child: Child) -> Run {
 }
 
 #[test]
+#[ignore = "needs script"]
 fn long_work_shows_its_progress() {
     let (dir, data) = with_topic("orders");
     std::fs::write(dir.join("input"), "a line\n".repeat(1_024)).unwrap();
@@ -57,20 +54,17 @@ fn long_work_shows_its_progress() {
             "copied: 1,000 of 1,024",
         ),
     ] {
-        let Some(child) = on_terminal(&data, &format!("$annals {command}")) else {
-            return;
-        };
+        let child = on_terminal(&data, &format!("$annals {command}"));
         let screen = screen(child);
         assert!(screen.err.contains(expected), "{command}: {screen:?}");
     }
 }
 
 #[test]
+#[ignore = "needs script"]
 fn columns_are_aligned() {
     let (_dir, data) = with_topic("orders");
-    let Some(child) = on_terminal(&data, "$annals topic describe orders") else {
-        return;
-    };
+    let child = on_terminal(&data, "$annals topic describe orders");
     let table = screen(child).err;
     let expected = "partition  log start  durable  log end  size\n\
                     0          0          0        0        0 B\n";
@@ -78,10 +72,11 @@ fn columns_are_aligned() {
 }
 
 #[test]
+#[ignore = "needs script"]
 fn a_deletion_has_to_be_confirmed() {
     let (_dir, data) = with_topic("orders");
     let delete = |answer: &str, meanwhile: &[&str]| {
-        let mut child = on_terminal(&data, "$annals topic delete orders")?;
+        let mut child = on_terminal(&data, "$annals topic delete orders");
         let (mut question, mut byte) = (Vec::new(), [0]);
         while !question.ends_with(b"[y/N] ") {
             child
@@ -97,16 +92,13 @@ fn a_deletion_has_to_be_confirmed() {
             .iter()
             .for_each(|args| drop(run(&data, args).ok()));
         writeln!(child.stdin.as_mut().unwrap(), "{answer}").unwrap();
-        Some(screen(child))
+        screen(child)
     };
-    let Some(declined) = delete("", &[]) else {
-        return;
-    };
-    refused("not-confirmed", declined);
+    refused("not-confirmed", delete("", &[]));
     let replaced = delete("y", &["topic delete orders", "topic create orders"]);
-    refused("topic-gone", replaced.unwrap());
+    refused("topic-gone", replaced);
     feed(&data, "produce orders", "1\n2\n").ok();
-    let deleted = delete("y", &[]).unwrap().err;
+    let deleted = delete("y", &[]).err;
     assert!(
         deleted.contains("deleted topic orders (1 partition, 2 records, "),
         "{deleted}"
@@ -114,7 +106,7 @@ fn a_deletion_has_to_be_confirmed() {
     assert_eq!(run(&data, "topic list").ok(), "");
 
     run(&data, "topic create orders").ok();
-    let unasked = screen(on_terminal(&data, "$annals topic delete orders --yes").unwrap());
+    let unasked = screen(on_terminal(&data, "$annals topic delete orders --yes"));
     assert!(
         unasked.err.starts_with("deleted topic orders"),
         "{unasked:?}"

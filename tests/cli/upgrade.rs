@@ -1,7 +1,7 @@
 //! A rolling upgrade of three processes, while clients write.
 //!
 //! `ANNALS_OLD_TOOL` names a build of the tool that supports a lower level. `.ci/run upgrade` makes
-//! one from the history. Without it, this is a rolling restart of one version.
+//! one from the history.
 
 use crate::errors::refused;
 use crate::process::{Run, tool};
@@ -113,9 +113,20 @@ fn write(client: &Broker, topic: &Topic, partition: u32, is_done: &AtomicBool) -
 }
 
 #[test]
+fn no_write_fails_in_a_rolling_restart() {
+    restart_one_by_one(None);
+}
+
+#[test]
+#[ignore = "`.ci/run upgrade` builds an old tool, and runs it"]
 fn no_write_fails_in_a_rolling_upgrade() {
+    let old = std::env::var_os("ANNALS_OLD_TOOL").expect("ANNALS_OLD_TOOL names the old tool");
+    restart_one_by_one(Some(old.into()));
+}
+
+/// The brokers begin with the `old` tool if there is one, and are restarted with the current one.
+fn restart_one_by_one(old: Option<PathBuf>) {
     let new = Path::new(env!("CARGO_BIN_EXE_annals"));
-    let old = std::env::var_os("ANNALS_OLD_TOOL").map(PathBuf::from);
     let (first, machines) = (old.as_deref().unwrap_or(new), Machines::new());
     let mut brokers = [0, 1, 2].map(|index| Some(machines.start(first, index)));
     machines.wait_until(0, |_| true);

@@ -9,7 +9,7 @@ use crate::history::{Event, violations};
 use crate::support::delay::{let_last, pace};
 use crate::support::process::is_root;
 use crate::support::wait::retry;
-use crate::support::{TempDir, own_process, size, skip, time_limit};
+use crate::support::{TempDir, own_process, size, time_limit};
 use annals::cluster::{Cluster, Remote};
 use annals::{Broker, ErrorKind, Partition, Record, StartAt, TopicOptions};
 use fastrand::Rng;
@@ -58,6 +58,7 @@ fn run(command: &str) {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn clients_see_a_log_whatever_happens_to_the_brokers() {
     let user = if is_root() {
         ""
@@ -65,17 +66,6 @@ fn clients_see_a_log_whatever_happens_to_the_brokers() {
         " --user --map-root-user"
     };
     let namespace = format!("unshare --net --mount --pid --fork --kill-child{user}");
-    let mut probe = Command::new("ip");
-    probe.args(["link", "add", "name", "switch", "type", "bridge"]);
-    if !started_by(&namespace, &probe)
-        .output()
-        .is_ok_and(|output| output.status.success())
-    {
-        return skip(
-            "processes that are cut off",
-            "this system lets nobody have a network of his own",
-        );
-    }
     let output = started_by(&namespace, &own_process("processes::rounds"))
         .output()
         .unwrap();

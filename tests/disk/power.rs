@@ -164,9 +164,7 @@ fn assert_possible(steps: &[Step], mut facts_left: BTreeSet<Fact>) {
 }
 
 fn compare(kind: &str) {
-    let Some(disk) = LoopDisk::new(kind) else {
-        return;
-    };
+    let disk = LoopDisk::new(kind);
     let mut random = Rng::with_seed(1);
     let count = size(3, 25, 1_000);
     for _ in 0..count {
@@ -228,11 +226,13 @@ fn bytes_that_were_cut_off_without_a_sync_can_come_back() {
 }
 
 #[test]
+#[ignore = "needs loop devices"]
 fn ext4_leaves_nothing_unexpected() {
     compare("ext4");
 }
 
 #[test]
+#[ignore = "needs loop devices"]
 fn xfs_leaves_nothing_unexpected() {
     compare("xfs");
 }

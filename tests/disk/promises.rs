@@ -1,6 +1,6 @@
 //! The promises of `Directory` and `File`, on real and simulated disks.
 
-use crate::support::{TempDir, repeat, size, skip_under_wine};
+use crate::support::{TempDir, repeat, size};
 use annals::ErrorKind;
 use annals::disk::{Directory, File, MemoryDirectory, RealDirectory, SimDisk, WriteMode};
 use fastrand::Rng;
@@ -79,12 +79,22 @@ fn names_change() {
         file.write_at(b"third", 0).unwrap();
         directory.remove("a").unwrap();
         assert_eq!(names(directory), [""; 0]);
-        // A reader can finish, but nobody may believe that something is stored here.
+        // A reader can finish.
         assert_eq!(bytes_of(&*file), b"third");
-        if !skip_under_wine("Wine 8 does not tell that an open file was deleted") {
-            assert_eq!(kind(file.sync(), "a"), ErrorKind::NotFound);
-        }
         directory.sync().unwrap();
+    });
+}
+
+/// Nobody may believe that something is stored in it.
+#[test]
+#[cfg_attr(wine, ignore = "Wine 8 does not tell that an open file was deleted")]
+fn a_removed_file_cannot_be_synced() {
+    for_each_disk(|directory| {
+        let file = directory.create("b").unwrap();
+        directory.rename("b", "a").unwrap();
+        file.write_at(b"first", 0).unwrap();
+        directory.remove("a").unwrap();
+        assert_eq!(kind(file.sync(), "a"), ErrorKind::NotFound);
     });
 }
 

@@ -1,11 +1,11 @@
 //! What a real directory has to do with the operating system: forks, limits, users, full disks.
 #![allow(unsafe_code, reason = "Rust's standard library cannot change the user")]
 
-use crate::support::fork::{NOT_EMULATED, in_a_child};
+use crate::support::TempDir;
+use crate::support::fork::in_a_child;
 use crate::support::loop_disk::{LoopDisk, write_mapped};
-use crate::support::process::{alone, is_root};
+use crate::support::process::alone;
 use crate::support::wait::wait_until;
-use crate::support::{TempDir, skip, skip_if_emulated};
 use annals::disk::{Directory, RealDirectory, WriteMode};
 use annals::{Broker, Durability, ErrorKind, Maintenance, Partition, Record, TopicOptions};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -65,10 +65,8 @@ fn no_record_is_acknowledged_in_a_topic_that_was_moved_away() {
 }
 
 #[test]
+#[cfg_attr(qemu, ignore = "qemu ignores MADV_WIPEONFORK")]
 fn a_forked_child_has_no_lock() {
-    if skip_if_emulated(NOT_EMULATED) {
-        return;
-    }
     alone("system::a_forked_child_has_no_lock", || {
         let place = TempDir::new();
         let directory = RealDirectory::open(&*place).unwrap();
@@ -93,10 +91,8 @@ fn a_forked_child_has_no_lock() {
 }
 
 #[test]
+#[cfg_attr(qemu, ignore = "qemu ignores MADV_WIPEONFORK")]
 fn a_child_that_lives_longer_than_its_parent_is_named() {
-    if skip_if_emulated(NOT_EMULATED) {
-        return;
-    }
     alone(
         "system::a_child_that_lives_longer_than_its_parent_is_named",
         || {
@@ -138,7 +134,6 @@ fn a_child_that_lives_longer_than_its_parent_is_named() {
 
 #[test]
 fn limits_of_the_process_are_errors() {
-    let limits_addresses = !skip_if_emulated("qemu ignores a limit of the address space");
     alone("system::limits_of_the_process_are_errors", || {
         let place = TempDir::new();
         let directory = RealDirectory::open(&*place)
@@ -179,7 +174,8 @@ fn limits_of_the_process_are_errors() {
         let is_mapped = is_mapped("unmapped");
         setrlimit(Resource::As, old).unwrap();
         appended.unwrap();
-        assert!(!(limits_addresses && is_mapped));
+        // qemu ignores a limit of the address space.
+        assert!(cfg!(qemu) || !is_mapped);
 
         let old = limit(Resource::Nofile, Some(5));
         let files: Vec<_> = (0..5)
@@ -233,10 +229,8 @@ fn the_write_mode_is_kept() {
 
 /// Whatever root does in the directory of a service, the service can go on.
 #[test]
+#[ignore = "needs root"]
 fn root_creates_files_for_the_owner() {
-    if !is_root() {
-        return skip("files that root creates", "root");
-    }
     let place = TempDir::new();
     fs::create_dir(place.join("service")).unwrap();
     chown(place.join("service"), Some(NOBODY), Some(NOBODY)).unwrap();
@@ -281,10 +275,8 @@ fn root_creates_files_for_the_owner() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_refusal_names_the_owner_and_the_user() {
-    if !is_root() {
-        return skip("the error for files of another user", "root");
-    }
     alone("system::a_refusal_names_the_owner_and_the_user", || {
         // The other user may not be allowed to enter `TMPDIR`.
         let place = TempDir::inside(Path::new("/tmp"));
@@ -337,9 +329,7 @@ fn the_umask_says_who_may_open_files() {
 
 /// Reserved space can be written and synced when the disk is full.
 fn fill(kind: &str) {
-    let Some(disk) = LoopDisk::new(kind) else {
-        return;
-    };
+    let disk = LoopDisk::new(kind);
     for mode in [WriteMode::Mapped, WriteMode::SystemCalls] {
         let directory = RealDirectory::open(disk.path()).unwrap().write_mode(mode);
         let log = directory.create("log").unwrap();
@@ -371,6 +361,7 @@ fn fill(kind: &str) {
 }
 
 #[test]
+#[ignore = "needs loop devices"]
 fn reserved_space_is_there_when_the_disk_is_full() {
     fill("ext4");
     fill("xfs");

@@ -3,8 +3,8 @@
 //! With `ANNALS_SCREENSHOTS=DIRECTORY`, the tests leave pictures of the console there.
 
 use crate::TIMEOUT;
+use crate::support::TempDir;
 use crate::support::wait::try_within;
-use crate::support::{TempDir, skip};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 
@@ -28,12 +28,11 @@ pub(crate) struct Browser {
 }
 
 impl Browser {
-    /// Returns `None`, and reports the test as skipped, if there is no Chromium.
-    pub(crate) fn start() -> Option<Self> {
-        if cfg!(windows) || Command::new("chromium").arg("--version").output().is_err() {
-            skip("the console in a browser", "it needs chromium and sh");
-            return None;
-        }
+    pub(crate) fn start() -> Self {
+        Command::new("chromium")
+            .arg("--version")
+            .output()
+            .expect("chromium is installed");
         let profile = TempDir::new();
         // Chromium has no sandbox for root, and refuses to start unless it is told so.
         let is_root = crate::support::process::is_root();
@@ -85,7 +84,7 @@ impl Browser {
         browser.call("Runtime.enable", json!({}));
         browser.call("Log.enable", json!({}));
         browser.resize(1280, 860);
-        Some(browser)
+        browser
     }
 
     /// Sends a command and returns its result. Fails if a script of the page has failed meanwhile,

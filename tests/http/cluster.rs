@@ -7,6 +7,7 @@ use annals::Broker;
 use annals::cluster::{Cluster, MemoryNetwork};
 use annals::http::Console;
 use serde_json::Value;
+use std::net::SocketAddr;
 use std::thread;
 
 #[test]
@@ -32,8 +33,9 @@ fn probes_are_answered_before_the_broker_is_open_and_after_it_is_closed() {
     assert_eq!(statuses()[..2], [503; 2]);
 }
 
-#[test]
-fn dead_brokers_show_in_the_description_the_metrics_and_the_probes() {
+/// Opens a cluster of three, and closes the third broker. Returns when the first one has noticed
+/// that, with the address of its console and the brokers that are left.
+fn lose_a_broker() -> (SocketAddr, [Broker; 2]) {
     let network = MemoryNetwork::new();
     let open = |number: u32| {
         let address = number.to_string();
@@ -69,15 +71,14 @@ fn dead_brokers_show_in_the_description_the_metrics_and_the_probes() {
             r#"annals_cluster_replica_in_sync{shard="1",broker="3"} 0"#,
         ])
     });
+    (address, [one, two])
+}
+
+#[test]
+fn dead_brokers_show_in_the_description_the_metrics_and_the_probes() {
+    let (address, [_one, two]) = lose_a_broker();
     let cluster = json(address, "/cluster");
     assert_eq!(cluster["shards"][0]["replicas"][2]["state"], "offline");
-
-    if let Some(mut browser) = Browser::start() {
-        browser.open(&format!("http://{address}/log#page=cluster"));
-        browser.see(".notice", "broker 3 at 3 does not respond");
-        browser.see(".badge", "offline");
-        browser.screenshot("cluster");
-    }
 
     two.close().unwrap();
     wait_until("the broker says why it is not ready", || {
@@ -85,4 +86,15 @@ fn dead_brokers_show_in_the_description_the_metrics_and_the_probes() {
         status == 503 && reason.contains("broker 2 at 2 does not respond")
     });
     assert_eq!(request(address, "/alive").0, 200);
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn dead_brokers_show_in_the_console() {
+    let (address, _brokers) = lose_a_broker();
+    let mut browser = Browser::start();
+    browser.open(&format!("http://{address}/log#page=cluster"));
+    browser.see(".notice", "broker 3 at 3 does not respond");
+    browser.see(".badge", "offline");
+    browser.screenshot("cluster");
 }

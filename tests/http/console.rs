@@ -84,10 +84,9 @@ fn add_flights(broker: &Broker) {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn records_are_browsed_searched_and_shared() {
-    let Some(mut browser) = Browser::start() else {
-        return;
-    };
+    let mut browser = Browser::start();
     let broker = broker();
     add_flights(&broker);
     browser.open(&format!("http://{}/log", serve(&broker)));
@@ -175,10 +174,9 @@ fn records_are_browsed_searched_and_shared() {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn following_live_keeps_the_selection_and_the_focus() {
-    let Some(mut browser) = Browser::start() else {
-        return;
-    };
+    let mut browser = Browser::start();
     let broker = broker();
     append(&broker, "orders", Record::new("to be copied"));
     browser.open(&format!("http://{}/log#topic=orders", serve(&broker)));
@@ -217,10 +215,9 @@ fn following_live_keeps_the_selection_and_the_focus() {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn hostile_records_and_huge_numbers_are_shown_as_they_are() {
-    let Some(mut browser) = Browser::start() else {
-        return;
-    };
+    let mut browser = Browser::start();
     let broker = Broker::options().open_in_memory().unwrap();
     broker.create_topic("odd", TopicOptions::new()).unwrap();
     let headers = [Header::new(SCRIPT, SCRIPT)];
@@ -281,10 +278,9 @@ fn hostile_records_and_huge_numbers_are_shown_as_they_are() {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn what_only_the_writer_knows_is_shown_as_unknown() {
-    let Some(mut browser) = Browser::start() else {
-        return;
-    };
+    let mut browser = Browser::start();
     let dir = support::TempDir::new();
     let service = Broker::open(dir.join("data")).unwrap();
     service.create_topic("orders", TopicOptions::new()).unwrap();
@@ -315,10 +311,9 @@ fn what_only_the_writer_knows_is_shown_as_unknown() {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn internal_topics_are_set_apart() {
-    let Some(mut browser) = Browser::start() else {
-        return;
-    };
+    let mut browser = Browser::start();
     // Only annals can create an internal topic. So this renames an ordinary one.
     let dir = support::TempDir::new();
     let broker = Broker::open(dir.join("data")).unwrap();
@@ -341,10 +336,9 @@ fn internal_topics_are_set_apart() {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn a_failing_disk_is_shown() {
-    let Some(mut browser) = Browser::start() else {
-        return;
-    };
+    let mut browser = Browser::start();
     let (broker, disk) = crate::failing_broker();
     browser.open(&format!("http://{}/log", serve(&broker)));
     browser.see("tr", "ordersstopped");

@@ -66,9 +66,7 @@ fn worker() {
     assert_eq!(counts.len() as u64, (record_count - 1) / 1000);
     assert!(counts.values().all(|count| *count == 1000));
 
-    let Some(peak) = peak_memory() else {
-        return println!("skipped: the memory for a backlog: this system does not tell it");
-    };
+    let peak = peak_memory().expect("the system tells the memory of a process");
     let megabytes = record_count * VALUE_LEN as u64 / 1_000_000;
     println!(
         "figure: backlog of a chain of processes: {megabytes} MB took {} MiB of memory",
@@ -78,6 +76,7 @@ fn worker() {
 }
 
 #[test]
+#[cfg_attr(not(any(target_os = "linux", wine)), ignore = "it reads /proc")]
 fn a_backlog_takes_little_memory() {
     assert!(own_process("backlog::worker").status().unwrap().success());
 }

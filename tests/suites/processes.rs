@@ -228,16 +228,13 @@ fn a_killed_process_loses_nothing() {
 
 #[cfg(unix)]
 fn cut_power(kind: &str) {
-    if LoopDisk::new(kind).is_none() {
-        return;
-    }
     let journals = AtomicU64::new(0);
     repeat(
         &format!("power cuts on {kind}"),
         size(6, 50, 2000),
         |seed| {
             let (disk, random, mut known) = (
-                LoopDisk::new(kind).unwrap(),
+                LoopDisk::new(kind),
                 &mut Rng::with_seed(seed),
                 Known::default(),
             );
@@ -267,12 +264,14 @@ fn assert_journal_was_used(what: &str, journals: AtomicU64) {
 
 #[test]
 #[cfg(unix)] // It needs loop devices.
+#[ignore = "needs loop devices"]
 fn a_power_cut_on_ext4_loses_nothing() {
     cut_power("ext4");
 }
 
 #[test]
 #[cfg(unix)] // It needs loop devices.
+#[ignore = "needs loop devices"]
 fn a_power_cut_on_xfs_loses_nothing() {
     cut_power("xfs");
 }

@@ -4,8 +4,6 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-/// The reason for `skip_if_emulated` in tests that need a child to notice its fork.
-pub const NOT_EMULATED: &str = "qemu accepts MADV_WIPEONFORK, and ignores it";
 /// A child that takes longer than this is considered hung.
 const CHILD_TIME_MAX: Duration = Duration::from_secs(20);
 

@@ -1,8 +1,8 @@
 //! A real file system in an image file, whose power can be cut.
 #![allow(unsafe_code, reason = "mapped memory")]
 
+use super::TempDir;
 use super::wait::{DEADLINE, retry};
-use super::{TempDir, skip};
 use annals::disk::File;
 use memmap2::MmapOptions;
 use std::path::{Path, PathBuf};
@@ -22,9 +22,8 @@ pub enum Journal {
 }
 
 impl LoopDisk {
-    /// Makes a file system of the kind `ext4` or `xfs`. Returns `None` if that is not possible
-    /// here, and says why.
-    pub fn new(kind: &str) -> Option<Self> {
+    /// Makes a file system of the kind `ext4` or `xfs`.
+    pub fn new(kind: &str) -> Self {
         // In memory, where that is possible: this test is not about the disk under the image.
         let memory = Path::new("/dev/shm");
         let disk = Self {
@@ -39,18 +38,12 @@ impl LoopDisk {
         image
             .set_len(if kind == "xfs" { 320 << 20 } else { 64 << 20 })
             .expect("space for the image");
-        let made = run(Command::new(format!("mkfs.{kind}"))
+        run(Command::new(format!("mkfs.{kind}"))
             .arg("-q")
             .arg(disk.image()))
-        .and_then(|()| run(Command::new("xfs_io").arg("-V")))
-        .and_then(|()| disk.mount());
-        match made {
-            Ok(()) => Some(disk),
-            Err(reason) => {
-                skip(&format!("power cuts on {kind}"), &reason);
-                None
-            }
-        }
+        .expect("the file system can be made");
+        disk.mount().expect("this user can mount loop devices");
+        disk
     }
 
     /// The directory where it is mounted.

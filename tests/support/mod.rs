@@ -188,33 +188,6 @@ fn number(variable: &str) -> Option<u64> {
     )
 }
 
-/// Says that a check does not run because something is missing. For root with `CI=true` that is a
-/// failure: it can install everything.
-pub fn skip(what: &str, missing: &str) {
-    let is_ci = std::env::var("CI").is_ok_and(|value| value == "true");
-    assert!(!(process::is_root() && is_ci), "{what}: {missing}");
-    println!("skipped: {what}: {missing}");
-}
-
-/// Returns whether the test runs under an emulator, and then says that it is skipped, and `why`.
-pub fn skip_if_emulated(why: &str) -> bool {
-    skip_if_set(EMULATOR, why)
-}
-
-/// The same for Wine, where it differs from Windows.
-pub fn skip_under_wine(why: &str) -> bool {
-    cfg!(windows) && skip_if_set("WINEPREFIX", why)
-}
-
-fn skip_if_set(variable: &str, why: &str) -> bool {
-    let is_set = std::env::var_os(variable).is_some();
-    if is_set {
-        let thread = std::thread::current();
-        println!("skipped: {}: {why}", thread.name().unwrap_or_default());
-    }
-    is_set
-}
-
 /// The command that runs a program that was built for the same processor as this one.
 pub fn program(path: impl AsRef<Path>) -> Command {
     let emulator = std::env::var(EMULATOR).unwrap_or_default();

@@ -20,7 +20,7 @@ pub fn alone(test: &str, act: impl FnOnce()) {
     }
     let mut command = super::program(std::env::current_exe().unwrap());
     let output = command
-        .args([test, "--exact", "--nocapture"])
+        .args([test, "--exact", "--include-ignored", "--nocapture"])
         .env(IS_ALONE, "")
         .output()
         .unwrap();
