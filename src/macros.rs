@@ -135,10 +135,14 @@ macro_rules! given {
         # let broker = Broker::options().cluster(cluster.clone()).open_in_memory()?;\n\
         // `cluster` has one open broker, with the number 1 and the address \"one\".\n"
     )};
-    // A free port of this computer.
+    // A port that no other test takes. `tests/support/ports.rs` explains the lock.
     (address) => { "\
         # use annals::cluster::*;\n\
-        # let address = std::net::TcpListener::bind(\"127.0.0.1:0\")?.local_addr()?.to_string();\n"
+        # let addresses = (20_000..32_000).map(|port| std::net::SocketAddr::from(([127, 0, 0, 1], port)));\n\
+        # let mut locks = addresses.filter_map(|it| Some((std::net::UdpSocket::bind(it).ok()?, it)));\n\
+        # let is_free = |it: &_| std::net::TcpStream::connect_timeout(it, Duration::from_millis(100)).is_err();\n\
+        # let (_lock, address) = locks.find(|it| is_free(&it.1)).ok_or(\"no port is free\")?;\n\
+        # let address = address.to_string();\n"
     };
     (remote) => { concat!(given!(address), "\
         # let broker = Broker::options().cluster(Cluster::tcp(1, &address)).open_in_memory()?;\n\

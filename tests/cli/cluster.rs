@@ -4,9 +4,9 @@ use crate::commands::objects;
 use crate::errors::refused;
 use crate::process::{Run, on, tool};
 use crate::support::TempDir;
+use crate::support::ports::reserve_address;
 use crate::support::wait::{DEADLINE, retry};
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -56,11 +56,7 @@ fn describe(address: &str) -> String {
 #[test]
 fn a_cluster_of_processes_survives_the_end_of_its_leader() {
     let dir = TempDir::new();
-    let ports = [(); 4].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let addresses = ports
-        .each_ref()
-        .map(|port| port.local_addr().unwrap().to_string());
-    drop(ports);
+    let addresses = [(); 4].map(|()| reserve_address());
     let mut brokers: Vec<_> = (1..)
         .zip(&addresses[..3])
         .map(|(number, address)| {
@@ -200,10 +196,7 @@ fn a_broker_can_listen_at_another_address_than_it_is_reached_at() {
         serve("1@203.0.113.7:7400").output().unwrap().into(),
     );
 
-    let local = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    let local = reserve_address();
     let found = format!("cluster found 1@203.0.113.7:7400 --listen {local}");
     Run::from(on(&dir.join("1"), &found).output().unwrap()).ok();
     let command = tool(&format!(
@@ -211,7 +204,7 @@ fn a_broker_can_listen_at_another_address_than_it_is_reached_at() {
     ));
     let mut broker = start(command, &dir.join("1"));
     wait_until_it_runs(&mut broker);
-    let table = describe(&local.to_string());
+    let table = describe(&local);
     assert!(
         table.contains("203.0.113.7:7400\teast\t") && table.contains("\talive"),
         "{table}"

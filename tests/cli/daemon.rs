@@ -327,7 +327,7 @@ fn a_broker_from_a_file_takes_renewed_certificates_without_a_signal() -> Result<
         })
     };
     install("cluster")?;
-    let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    let address = crate::support::ports::reserve_address();
     let settings = format!(
         "listen = '127.0.0.1:0'\nmetrics = '127.0.0.1:0'\n[broker]\noffsets_retention = '7d'\n\
          [tls]\ncertificate = 'tls/cert.pem'\nkey = 'tls/key.pem'\n\

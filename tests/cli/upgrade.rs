@@ -7,10 +7,10 @@ use crate::errors::refused;
 use crate::process::{Run, tool};
 use crate::support::TempDir;
 use crate::support::delay::pace;
+use crate::support::ports::reserve_address;
 use crate::support::wait::retry;
 use annals::cluster::{ClusterDescription, Remote};
 use annals::{Broker, Record, StartAt, Topic, TopicOptions};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -48,9 +48,7 @@ struct Machines {
 
 impl Machines {
     fn new() -> Self {
-        let ports = [[(); 3]; 2].map(|it| it.map(|()| TcpListener::bind("127.0.0.1:0").unwrap()));
-        let address = |port: &TcpListener| port.local_addr().unwrap().to_string();
-        let [cluster, kafka] = ports.each_ref().map(|it| it.each_ref().map(address));
+        let [cluster, kafka] = [[(); 3]; 2].map(|it| it.map(|()| reserve_address()));
         Self {
             dir: TempDir::new(),
             cluster,

@@ -1,6 +1,7 @@
 //! Brokers and programs reach each other over TCP and TLS, and strangers stay out.
 
 use crate::servers::values;
+use crate::support::ports::reserve_address;
 use crate::support::wait::wait_for;
 use annals::cluster::{Cluster, Tls};
 use annals::{Broker, BrokerOptions, ErrorKind, Record, Result, TopicOptions};
@@ -18,11 +19,7 @@ fn certificates(owner: &str) -> Tls {
 #[test]
 fn brokers_find_each_other_over_tcp() {
     for tls in [None, Some(certificates("cluster"))] {
-        let ports = [(); 4].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let addresses = ports
-            .each_ref()
-            .map(|port| port.local_addr().unwrap().to_string());
-        drop(ports);
+        let addresses = [(); 4].map(|()| reserve_address());
         let open = |number: usize| {
             let address = &addresses[number - 1];
             let cluster = match tls.clone() {
@@ -117,11 +114,7 @@ fn wrong_certificates_are_refused() {
 
 #[test]
 fn silent_strangers_cannot_keep_many_connections_open() {
-    let address = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string();
+    let address = reserve_address();
     let _broker = BrokerOptions::new()
         .cluster(Cluster::tcp(1, &address))
         .open_in_memory()
@@ -141,8 +134,8 @@ fn silent_strangers_cannot_keep_many_connections_open() {
 #[test]
 fn a_program_gets_its_response_on_the_connection_of_its_request() -> Result<()> {
     use std::io::{Read, Write};
-    let own = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-    let cluster = Cluster::tcp(1, "behind.invalid:7400").listen(own.to_string());
+    let own = reserve_address();
+    let cluster = Cluster::tcp(1, "behind.invalid:7400").listen(&own);
     let _broker = Broker::options().cluster(cluster).open_in_memory()?;
     let nat = TcpListener::bind("127.0.0.1:0")?;
     let public = nat.local_addr()?.to_string();
@@ -150,7 +143,7 @@ fn a_program_gets_its_response_on_the_connection_of_its_request() -> Result<()> 
     let seen = returned.clone();
     thread::spawn(move || {
         for mut outer in nat.incoming().flatten() {
-            let (mut inner, seen) = (TcpStream::connect(own).unwrap(), seen.clone());
+            let (mut inner, seen) = (TcpStream::connect(&own).unwrap(), seen.clone());
             let (mut from, mut to) = (outer.try_clone().unwrap(), inner.try_clone().unwrap());
             thread::spawn(move || std::io::copy(&mut from, &mut to));
             thread::spawn(move || {

@@ -12,15 +12,19 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 QUIET = {"log_level": 0}
 logging.disable()
+port_locks = []
 
 
 def free_port(count=1):
     """The first of `count` free ports. They are below those that the system gives to clients, so
-    they stay free while their server restarts."""
+    they stay free while their server restarts. The UDP ports with the same numbers are locks
+    against other tests, as in tests/support/ports.rs."""
     while True:
         first = random.SystemRandom().randrange(20_000, 32_000)
         with contextlib.suppress(OSError):
             for port in range(first, first + count):
+                port_locks.append(socket.socket(type=socket.SOCK_DGRAM))
+                port_locks[-1].bind(("127.0.0.1", port))
                 socket.create_server(("127.0.0.1", port)).close()
             return first
 

@@ -17,6 +17,7 @@ pub mod fork;
 pub mod golden;
 #[cfg(unix)]
 pub mod loop_disk;
+pub mod ports;
 pub mod process;
 pub mod wait;
 
