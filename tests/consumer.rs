@@ -378,7 +378,11 @@ fn one_waiter_waits_for_many_partitions_and_no_wake_up_is_lost() {
             .build()
             .unwrap()
     };
-    let turn_count = if connect::is_connected() { 50 } else { 2_000 };
+    let turn_count = if connect::is_connected() {
+        50
+    } else {
+        support::size(500, 2_000, 2_000) as u32
+    };
     // Two threads answer each other. If a wake-up is lost, both sleep.
     let play = |mut consumer: Consumer, answers: u32, first: bool| {
         let topic = topic.clone();

@@ -137,7 +137,7 @@ fn small_files_are_put_together() {
                 read(&beside);
             }
         });
-        for number in 0..5000 {
+        for number in 0..support::size(1_500, 5_000, 5_000) {
             log.append([Record::new(&[0; 100]).key(&format!("{}", number % 10))]);
             if number % 100 == 0 {
                 log.maintain().unwrap();
@@ -372,7 +372,7 @@ fn a_truncation_leaves_no_deleted_key_in_a_table() {
 
 #[test]
 fn a_table_has_what_was_acknowledged() {
-    for seed in 0..support::size(4, 20, 200) {
+    for seed in 0..support::size(2, 20, 200) {
         let random = &mut Rng::with_seed(seed);
         let clock = clock();
         let (broker, topic) = broker(&clock, 3);

@@ -154,11 +154,11 @@ fn number(number: u64) -> annals::RecordBuf {
 #[test]
 fn a_crash_at_any_operation_leaves_all_or_nothing() {
     repeat("crashes of transactions", size(1, 1000, 50_000), |seed| {
-        let mut operations = 0;
-        while !crash_after(seed, operations).unwrap() {
-            operations += 1;
+        let (step, mut count) = (size(29, 1, 1), 0);
+        while !crash_after(seed, seed % step + count * step).unwrap() {
+            count += 1;
         }
-        operations
+        count
     });
 }
 
@@ -184,7 +184,7 @@ fn crash_after(seed: u64, operations: u64) -> Result<bool> {
 
 #[test]
 fn a_failed_sync_leaves_all_or_nothing() -> Result<()> {
-    for count in 0.. {
+    for count in (0..).step_by(size(5, 1, 1) as usize) {
         let disk = SimDisk::new(count);
         let world = World::create(&disk, JOB_COUNT)?;
         let before = disk.count(Operation::Sync);

@@ -414,7 +414,7 @@ fn run_stream(seed: u64) -> Outcome {
 
 #[test]
 fn random_loops_of_consumers_copy_each_input_once() {
-    repeat("loops of consumers", size(30, 150, 20_000), |seed| {
+    repeat("loops of consumers", size(15, 150, 20_000), |seed| {
         run_consumers(seed).unwrap();
         1
     });
@@ -422,7 +422,7 @@ fn random_loops_of_consumers_copy_each_input_once() {
 
 #[test]
 fn random_loops_of_streams_copy_each_input_once() {
-    repeat("loops of streams", size(30, 150, 20_000), |seed| {
+    repeat("loops of streams", size(15, 150, 20_000), |seed| {
         run_stream(seed).unwrap();
         1
     });

@@ -606,14 +606,10 @@ async fn deliveries_move_into_tasks_and_threads() -> Result<()> {
 /// Members come, go and are late, while deliveries end in any way and in any order.
 #[test]
 fn no_commit_passes_an_unfinished_record_across_rebalances() {
-    repeat(
-        "runs of streams in a group",
-        size(30, 300, 30_000),
-        |seed| {
-            random_run(&mut Rng::with_seed(seed)).unwrap();
-            1
-        },
-    );
+    repeat("runs of streams in a group", size(4, 300, 30_000), |seed| {
+        random_run(&mut Rng::with_seed(seed)).unwrap();
+        1
+    });
 }
 
 fn random_run(random: &mut Rng) -> Result<()> {

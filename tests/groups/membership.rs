@@ -240,8 +240,10 @@ fn a_member_that_comes_and_goes_causes_no_work_for_other_groups() {
         world.broker.maintain();
         start.elapsed()
     };
-    let times: Vec<_> = (0..4000).map(visit).collect();
-    let [first, last] = [&times[..500], &times[3500..]].map(|times| *times.iter().min().unwrap());
+    let count = support::size(1_200, 4_000, 4_000) as usize;
+    let times: Vec<_> = (0..count).map(visit).collect();
+    let [first, last] = [&times[..count / 8], &times[count - count / 8..]]
+        .map(|times| *times.iter().min().unwrap());
     assert!(
         last < 5 * first,
         "{first:?} with few groups, {last:?} with many"

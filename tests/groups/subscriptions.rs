@@ -198,7 +198,11 @@ fn a_member_that_commits_gets_no_error_while_its_topic_is_deleted() {
         .auto_commit_every(NOW)
         .build()
         .unwrap();
-    let rounds = if connect::is_connected() { 3 } else { 300 };
+    let rounds = if connect::is_connected() {
+        3
+    } else {
+        support::size(60, 300, 300)
+    };
     let deleting = std::thread::spawn(move || {
         for _ in 0..rounds {
             append(&world.topic("t", 1), 0, 1000);

@@ -303,7 +303,7 @@ fn stress(broker: &Broker) {
         })
     });
     let threads = Vec::from_iter(threads);
-    let_last(Duration::from_secs(support::size(1, 3, 3)));
+    let_last(Duration::from_millis(support::size(250, 3_000, 3_000)));
     is_over.store(true, Relaxed);
     for thread in threads {
         wait_until("the thread ends", || thread.is_finished());

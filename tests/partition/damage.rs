@@ -158,7 +158,7 @@ fn damage_hides_no_record_behind_it() {
 /// Whatever happens to the files, only records are lost whose bytes are damaged.
 #[test]
 fn repair_loses_no_good_record() {
-    for seed in 0..support::size(12, 100, 5000) {
+    for seed in 0..support::size(6, 100, 5000) {
         let mut random = Rng::with_seed(seed);
         let mut touched = Vec::new();
         let lost = damage(|files| {

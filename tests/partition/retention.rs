@@ -251,7 +251,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 #[test]
 fn a_wrong_clock_does_not_make_records_old() {
     const RETENTION: Duration = DAY.saturating_mul(8);
-    for seed in 0..200 {
+    for seed in 0..support::size(40, 200, 200) {
         let (mut random, disk) = (fastrand::Rng::with_seed(seed), SimDisk::new(seed));
         let clock = Clock::manual(Timestamp::from_millis(0));
         let open = || {

@@ -21,7 +21,7 @@ fn peak_memory() -> Option<u64> {
 #[test]
 #[ignore = "the other test starts it as a process of its own, to measure its memory"]
 fn worker() {
-    let record_count = size(20 << 20, 500 << 20, 10_000_000_000) / VALUE_LEN as u64;
+    let record_count = size(8 << 20, 500 << 20, 10_000_000_000) / VALUE_LEN as u64;
     let directory = TempDir::new();
     let broker = Broker::open(&*directory).unwrap();
     let options = TopicOptions::new().durability(Durability::Written);

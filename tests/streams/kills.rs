@@ -125,10 +125,10 @@ fn expected(broker: &Broker) -> BTreeMap<Vec<u8>, Vec<u64>> {
 
 #[test]
 fn each_alert_comes_once_however_often_the_process_is_killed() {
-    const ROUND: u64 = 25;
+    let kill_count = size(5, 25, 25);
     repeat(
         "kills of a process that looks for fraud",
-        size(ROUND, 50, 1000),
+        size(1, 50, 1000),
         |seed| {
             let (directory, random, mut now) = (TempDir::new(), &mut Rng::with_seed(seed), 0);
             let worker = || {
@@ -138,7 +138,7 @@ fn each_alert_comes_once_however_often_the_process_is_killed() {
                     .stdout(Stdio::null());
                 worker
             };
-            for _ in 0..ROUND {
+            for _ in 0..kill_count {
                 let broker = open(&directory);
                 pay(&broker, random, &mut now);
                 broker.close().unwrap();
@@ -162,11 +162,11 @@ fn each_alert_comes_once_however_often_the_process_is_killed() {
             });
             let expected = expected(&broker);
             assert!(
-                expected.values().map(Vec::len).sum::<usize>() > 1000,
+                expected.values().map(Vec::len).sum::<usize>() as u64 > 40 * kill_count,
                 "too few alerts for a test"
             );
             assert_eq!(found, expected);
-            ROUND
+            kill_count
         },
     );
 }

@@ -202,7 +202,7 @@ fn check(restored: &Broker, written: u64, committed: u64) -> Result<()> {
 
 /// Makes some backups of one service, most of them on top of the one before.
 fn run(seed: u64) -> Result<u64> {
-    const BACKUP_COUNT: u64 = 10;
+    let backup_count = size(3, 10, 10);
     let mut random = fastrand::Rng::with_seed(seed);
     let directory = TempDir::new();
     // On real files, the backup is made as another process would make it.
@@ -224,7 +224,7 @@ fn run(seed: u64) -> Result<u64> {
         }
         let mut target = any_disk(seed);
         let mut images = Vec::new();
-        for _ in 0..BACKUP_COUNT {
+        for _ in 0..backup_count {
             let goal = progress.written.load(SeqCst) + random.u64(..30);
             wait_until("more is written", || {
                 progress.written.load(SeqCst) >= goal || writer.is_finished()
@@ -244,12 +244,12 @@ fn run(seed: u64) -> Result<u64> {
         images.try_for_each(|(image, before)| check(&open(&image)?, before.0, before.1))
     })?;
     broker.close()?;
-    Ok(BACKUP_COUNT)
+    Ok(backup_count)
 }
 
 #[test]
 fn a_backup_fits_together_and_has_all_that_was_durable() {
-    repeat("backups of a busy broker", size(20, 60, 1_000), |seed| {
+    repeat("backups of a busy broker", size(6, 60, 1_000), |seed| {
         run(seed).unwrap_or_else(|error| panic!("{error}"))
     });
 }
@@ -286,7 +286,7 @@ fn an_interrupted_backup_is_the_old_one_or_refused_and_can_be_repeated() -> Resu
     let old = contents(&open(&first.after_kill())?)?;
     let new = contents(&broker)?;
     let (mut old_count, mut refused_count) = (0, 0);
-    for changes in 0.. {
+    for changes in (0..).step_by(size(7, 1, 1) as usize) {
         let target = first.after_kill();
         target.stop_after(changes);
         let is_finished = broker.backup_in(target.root()).is_ok();

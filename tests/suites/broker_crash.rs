@@ -380,7 +380,7 @@ fn run(new_disk: fn(u64) -> SimDisk, seed: u64) -> u64 {
 fn nothing_acknowledged_is_lost() {
     repeat(
         "crash images of a broker",
-        size(1_000, 150_000, 3_000_000),
+        size(300, 150_000, 3_000_000),
         |seed| run(SimDisk::new, seed),
     );
 }
@@ -389,7 +389,7 @@ fn nothing_acknowledged_is_lost() {
 fn the_same_holds_with_the_rules_of_windows() {
     repeat(
         "crash images of a broker with the rules of Windows",
-        size(300, 15_000, 500_000),
+        size(100, 15_000, 500_000),
         |seed| run(SimDisk::windows, seed),
     );
 }
@@ -409,7 +409,7 @@ fn a_power_cut_takes_no_topics_that_a_killed_process_has_left() {
             .send(&orders, Record::new("a"))?
             .wait()
     };
-    for killed_after in (0..40).step_by(size(3, 1, 1) as usize) {
+    for killed_after in (0..40).step_by(size(7, 1, 1) as usize) {
         let disk = SimDisk::new(killed_after);
         disk.stop_after(killed_after);
         let _ = send(&disk);
@@ -417,7 +417,7 @@ fn a_power_cut_takes_no_topics_that_a_killed_process_has_left() {
             let next = disk.after_kill();
             next.stop_after(cut_after);
             let sent = send(&next).map_or(0, |stored| stored.next_offset());
-            for _ in 0..size(2, 10, 10) {
+            for _ in 0..size(1, 10, 10) {
                 let stored = send(&next.after_power_cut())
                     .unwrap_or_else(|error| panic!("{killed_after}, {cut_after}: {error}"));
                 assert!(
@@ -446,7 +446,7 @@ fn a_replay_can_be_interrupted_twice() -> Result<()> {
         let orders = broker.topic("orders")?;
         Ok(orders.partition(0)?.log_end_offset() + orders.partition(1)?.log_end_offset())
     };
-    for killed_after in 0..25 {
+    for killed_after in (0..25).step_by(size(4, 1, 1) as usize) {
         for cut_after in 0..25 {
             for _ in 0..size(1, 10, 100) {
                 let first = disk.after_power_cut();

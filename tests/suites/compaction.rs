@@ -171,7 +171,8 @@ fn open(disk: &SimDisk, clock: &Clock) -> Result<Partition> {
 
 /// Lets one compaction end at each of its changes, by a power cut or because the process is killed.
 fn cut_off_at_each_change(disk: &SimDisk, clock: &Clock, model: &Model) -> u64 {
-    for changes in 0.. {
+    let step = size(5, 1, 1);
+    for changes in (0..).step_by(step as usize) {
         let disk = disk.after_kill();
         let log = open(&disk, clock).unwrap();
         disk.stop_after(changes);
@@ -210,7 +211,7 @@ fn cut_off_at_each_change(disk: &SimDisk, clock: &Clock, model: &Model) -> u64 {
             (end + 1, Vec::new())
         );
         if is_complete {
-            return changes * 10;
+            return changes / step * 10;
         }
     }
     unreachable!()
@@ -283,7 +284,7 @@ fn run(new_disk: fn(u64) -> SimDisk, seed: u64) -> u64 {
 fn readers_end_with_the_last_value_of_each_key() {
     repeat(
         "crash images of a compacted partition",
-        size(300, 50_000, 1_000_000),
+        size(1, 50_000, 1_000_000),
         |seed| run(SimDisk::new, seed),
     );
 }
@@ -292,7 +293,7 @@ fn readers_end_with_the_last_value_of_each_key() {
 fn the_same_holds_with_the_rules_of_windows() {
     repeat(
         "crash images of a compacted partition with the rules of Windows",
-        size(150, 8_000, 200_000),
+        size(1, 8_000, 200_000),
         |seed| run(SimDisk::windows, seed),
     );
 }

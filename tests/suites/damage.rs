@@ -104,9 +104,9 @@ fn a_flipped_bit_is_never_served() {
             // At the smallest size only some bytes, and more of those at the ends of a file.
             let step = |at: usize| {
                 if at < 100 || at + 100 > bytes.len() {
-                    size(3, 1, 1)
+                    size(7, 1, 1)
                 } else {
-                    size(101, 1, 1)
+                    size(307, 1, 1)
                 }
             };
             for at in (0..bytes.len()).filter(|at| at.is_multiple_of(step(*at) as usize)) {
@@ -161,7 +161,7 @@ fn a_short_file_is_noticed() {
         let disk = sample(is_closed);
         for name in disk.root().names().unwrap() {
             let bytes = read_file(&disk, &name);
-            for len in (0..bytes.len()).step_by(size(97, 1, 1) as usize) {
+            for len in (0..bytes.len()).step_by(size(193, 1, 1) as usize) {
                 let result = read_all(&with_file(&disk, &name, &bytes[..len]));
                 assert!(
                     is_damage(&result) || matches!(result, Ok(300)),

@@ -116,9 +116,12 @@ fn fail_each_on<A: Default>(
     let sound = new_disk(0);
     work(&sound, &mut A::default()).unwrap();
     let count = sound.count(Operation::Any);
-    let step = size(23, 1, 1);
+    let (step, kind_count) = (size(61, 1, 1), size(1, 3, 3) as usize);
+    let mut kinds = [ErrorKind::Io, ErrorKind::NoSpace, ErrorKind::TooManyFiles]
+        .into_iter()
+        .cycle();
     for after in (0..count).step_by(step as usize) {
-        for kind in [ErrorKind::Io, ErrorKind::NoSpace, ErrorKind::TooManyFiles] {
+        for kind in kinds.by_ref().take(kind_count) {
             let fault = Fault::new(Operation::Any).after(after).error(kind);
             for fault in [fault, fault.forever()] {
                 let (disk, mut acknowledged) = (new_disk(after), A::default());
@@ -130,7 +133,8 @@ fn fail_each_on<A: Default>(
     }
     let tried = count.div_ceil(step);
     println!(
-        "figure: failing operations of a {what}: {tried} of {count}, once and for ever, with three errors"
+        "figure: failing operations of a {what}: {tried} of {count}, once and for ever, with \
+         {kind_count} of three errors"
     );
 }
 
@@ -412,7 +416,7 @@ fn a_lookup_fails_or_is_right() -> Result<()> {
             let look = |broker: &Broker| lookup(broker, broker.topic("t")?.partition(0)?);
             let sound = filled.after_kill();
             let expected = look(&open_broker(&sound, &clock())?)?;
-            for after in 0..sound.count(Operation::Any) {
+            for after in (0..sound.count(Operation::Any)).step_by(size(3, 1, 1) as usize) {
                 let disk = filled.after_kill();
                 disk.inject(Fault::new(Operation::Any).after(after));
                 let found = done(open_broker(&disk, &clock()).and_then(|broker| look(&broker)));

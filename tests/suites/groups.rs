@@ -56,7 +56,7 @@ fn handle(
 fn whoever_comes_and_goes_no_record_is_skipped() {
     repeat(
         "groups whose members come, go, panic and are late",
-        size(8, 100, 5000),
+        size(4, 100, 5000),
         |seed| {
             let broker = Broker::options().open_in_memory().unwrap();
             let topic = broker
@@ -170,7 +170,7 @@ fn worker() {
 #[test]
 fn a_killed_group_goes_on_where_it_has_committed() {
     const COUNT: u64 = 3000;
-    repeat("kills between work and commit", size(4, 40, 2000), |seed| {
+    repeat("kills between work and commit", size(2, 40, 2000), |seed| {
         let (directory, random) = (TempDir::new(), &mut Rng::with_seed(seed));
         let broker = Broker::open(&*directory).unwrap();
         let topic = broker

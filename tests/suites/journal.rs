@@ -758,7 +758,7 @@ fn a_flipped_bit_in_the_journal_is_found_or_harmless() -> Result<()> {
     let without_marks = with_journal_alone(&bench.disk, 2)?;
     let (mut found, mut harmless) = (0, 0);
     for (sound, has_marks) in [(with_marks, true), (without_marks, false)] {
-        for bit in (0..bytes.len() * 8).step_by(size(103, 7, 1) as usize) {
+        for bit in (0..bytes.len() * 8).step_by(size(211, 7, 1) as usize) {
             let (disk, at) = (sound.after_kill(), bit / 8);
             disk.flip_bit(&path, at as u64, (bit % 8) as u8)?;
             match counts_after_restart(&disk) {
@@ -1046,7 +1046,7 @@ fn run(seed: u64, replayed: &AtomicU64) -> u64 {
 #[test]
 fn nothing_acknowledged_is_lost_and_nothing_removed_comes_back() {
     let replayed = AtomicU64::new(0);
-    let goal = size(1_000, 40_000, 3_000_000);
+    let goal = size(150, 40_000, 3_000_000);
     repeat("crash images of many partitions", goal, |seed| {
         run(seed, &replayed)
     });

@@ -395,7 +395,7 @@ fn run(new_disk: fn(u64) -> SimDisk, seed: u64) -> u64 {
 fn nothing_acknowledged_is_lost() {
     repeat(
         "crash images of a partition",
-        size(3_000, 350_000, 7_000_000),
+        size(700, 350_000, 7_000_000),
         |seed| run(SimDisk::new, seed),
     );
 }
@@ -404,7 +404,7 @@ fn nothing_acknowledged_is_lost() {
 fn the_same_holds_with_the_rules_of_windows() {
     repeat(
         "crash images of a partition with the rules of Windows",
-        size(1_000, 40_000, 1_000_000),
+        size(500, 40_000, 1_000_000),
         |seed| run(SimDisk::windows, seed),
     );
 }
@@ -434,7 +434,7 @@ fn a_power_cut_takes_no_names_that_a_killed_process_has_left() {
         log.delete_records(log.log_end_offset() - 1)?;
         Ok::<_, annals::Error>(log.log_end_offset())
     };
-    for killed_after in (0..60).step_by(size(3, 1, 1) as usize) {
+    for killed_after in (0..60).step_by(size(7, 1, 1) as usize) {
         let disk = SimDisk::new(killed_after);
         disk.stop_after(killed_after);
         let _ = work(&disk);

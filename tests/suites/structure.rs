@@ -284,10 +284,15 @@ fn each_signature_of_the_api_page_is_in_the_source() {
             .collect::<String>()
             .replace(",)", ")")
     };
-    let source: String = files(&["src"])
-        .iter()
-        .map(|(_, text)| compact(text))
-        .collect();
+    let mut source = BTreeSet::new();
+    for (_, text) in files(&["src"]) {
+        for rest in text.split("pub ").skip(1) {
+            let start = rest
+                .split_once('{')
+                .filter(|(start, _)| start.contains("fn "));
+            source.extend(start.map(|(signature, _)| compact(signature)));
+        }
+    }
     let page = files(&["docs/api.md"]).remove(0).1;
     let is_signature = |line: &str| {
         ["fn ", "const fn ", "async fn "]
@@ -306,7 +311,7 @@ fn each_signature_of_the_api_page_is_in_the_source() {
     );
     let missing: Vec<_> = signatures
         .iter()
-        .filter(|line| !source.contains(&compact(&format!("pub {line} {{"))))
+        .filter(|line| !source.contains(&compact(line)))
         .collect();
     assert!(
         missing.is_empty(),
@@ -422,7 +427,7 @@ fn no_code_searches_the_message_of_an_error() {
         if path.extension().is_some_and(|extension| extension == "js") {
             messages.push("message".to_owned());
         }
-        for message in &messages {
+        for message in messages.iter().filter(|it| code.contains(*it)) {
             let uses = SEARCHES.iter().map(|search| format!("{message}{search}"));
             for found in uses.filter(|search| code.contains(search)) {
                 problems.push(format!("{}: {found}", path.display()));

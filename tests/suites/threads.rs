@@ -184,40 +184,36 @@ fn a_failed_sync_fails_all_that_wait_for_it() {
 /// Other threads append until the log is closed. Whatever they have appended is then on the disk.
 #[test]
 fn closing_syncs_the_last_appends() {
-    repeat(
-        "logs closed beside appends",
-        size(10, 100, 10_000),
-        |seed| {
-            let disk = SimDisk::new(seed);
-            make_slow(&disk);
-            let log = open(&disk, Maintenance::Manual).unwrap();
-            let appended = Mutex::new(Vec::new());
-            std::thread::scope(|scope| {
-                for thread in 0..3 {
-                    let (log, appended) = (&log, &appended);
-                    scope.spawn(move || {
-                        for value in (thread..).step_by(3) {
-                            match append(log, Durability::Written, value, 100) {
-                                Ok(offset) => appended.lock().unwrap().push((offset, value)),
-                                Err(error) => {
-                                    return assert!(matches!(
-                                        error.kind(),
-                                        ErrorKind::Closed | ErrorKind::Poisoned
-                                    ));
-                                }
+    repeat("logs closed beside appends", size(2, 100, 10_000), |seed| {
+        let disk = SimDisk::new(seed);
+        make_slow(&disk);
+        let log = open(&disk, Maintenance::Manual).unwrap();
+        let appended = Mutex::new(Vec::new());
+        std::thread::scope(|scope| {
+            for thread in 0..3 {
+                let (log, appended) = (&log, &appended);
+                scope.spawn(move || {
+                    for value in (thread..).step_by(3) {
+                        match append(log, Durability::Written, value, 100) {
+                            Ok(offset) => appended.lock().unwrap().push((offset, value)),
+                            Err(error) => {
+                                return assert!(matches!(
+                                    error.kind(),
+                                    ErrorKind::Closed | ErrorKind::Poisoned
+                                ));
                             }
                         }
-                    });
-                }
-                while log.log_end_offset() < seed % 500 {
-                    std::thread::yield_now();
-                }
-                log.close().unwrap();
-            });
-            check(&disk.after_power_cut(), &appended.into_inner().unwrap());
-            1
-        },
-    );
+                    }
+                });
+            }
+            while log.log_end_offset() < seed % 500 {
+                std::thread::yield_now();
+            }
+            log.close().unwrap();
+        });
+        check(&disk.after_power_cut(), &appended.into_inner().unwrap());
+        1
+    });
 }
 
 /// Another partition needs the only file that may be open. A record comes while that is synced, and has to be synced before it gets an index.

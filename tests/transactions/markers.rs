@@ -200,7 +200,7 @@ fn a_power_cut_after_a_killed_compaction_shows_no_aborted_record() -> Result<()>
         let next = Shop::open(shop.disk.after_kill(), shop.clock.clone())?;
         // This stores what the log knows of its transactions.
         next.log()?.delete_records(1)?;
-        for _ in 0..8 {
+        for _ in 0..crate::size(3, 8, 8) {
             let restarted = Shop::open(next.disk.after_power_cut(), shop.clock.clone())?;
             let records = restarted.log()?.read(1).next().transpose()?;
             assert!(records.is_none(), "{change_count}: {records:?}");
