@@ -177,7 +177,7 @@ pub use record::{
 };
 pub use storage::log::RecoveryReport;
 pub use storage::segment::Damage;
-pub use storage::settings::{Compaction, FlatOptions, Retention, TopicOptions};
+pub use storage::settings::{Compaction, Retention, SettingKind, TopicOptions, TopicSetting};
 pub use sys::clock::Clock;
 pub use sys::health::{Activity, Failure, Health, SyncTimes};
 pub use sys::receipt::{Durability, Receipt, Stored};

@@ -324,6 +324,10 @@ async fn file(Query(parameters): Query<Parameters>) -> Response {
         Some(&(_, content_type, text)) => {
             ([(header::CONTENT_TYPE, content_type)], text).into_response()
         }
+        None if wanted == "settings.js" => {
+            let script = overview::settings_script();
+            ([(header::CONTENT_TYPE, SCRIPT)], script).into_response()
+        }
         None => handler::failure(StatusCode::NOT_FOUND, format!("there is no file {wanted}")),
     }
 }

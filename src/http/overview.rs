@@ -6,17 +6,18 @@ use crate::broker::group::{GroupDescription, GroupPartition, GroupState, MemberD
 use crate::broker::partition::{Freshness, Partition};
 use crate::broker::topic::Topic;
 use crate::error::unless;
-use crate::storage::settings::FlatOptions;
+use crate::storage::settings::TopicSetting;
 use crate::sys::health::{Failure, Health};
 use crate::{ErrorKind, Result};
 use serde::Serialize;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 #[derive(Serialize)]
 struct TopicView {
     name: String,
     internal: bool,
-    settings: Option<FlatOptions>,
+    settings: Option<BTreeMap<&'static str, Value>>,
     /// Excludes the partitions that only other brokers have, if this process only reads.
     partitions: Vec<PartitionView>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -164,13 +165,26 @@ pub(super) fn partitions(topic: &Topic) -> impl Iterator<Item = (u32, Result<Par
     })
 }
 
+fn effective_settings(topic: &Topic) -> BTreeMap<&'static str, Value> {
+    let options = topic.options();
+    let all = TopicSetting::ALL.iter();
+    all.map(|it| (it.name, it.effective(&options))).collect()
+}
+
+/// The script that tells the page how to show each setting.
+pub(super) fn settings_script() -> String {
+    let rows = TopicSetting::ALL.iter();
+    let rows = rows.map(|it| json!([it.name, it.label, it.kind, it.unset, it.meaning]));
+    format!("const SETTINGS = {};\n", Value::from_iter(rows))
+}
+
 impl TopicView {
     fn new(name: String, topic: Result<Topic>) -> Self {
         match topic {
             Ok(topic) => Self {
                 internal: topic.is_internal(),
                 name,
-                settings: Some(FlatOptions::effective(topic.options())),
+                settings: Some(effective_settings(&topic)),
                 partitions: PartitionView::all(&topic),
                 error: None,
             },

@@ -36,9 +36,9 @@ fn topics() {
         described["settings"],
         json!({
             "retention_ms": 604_800_000, "retention_bytes": 1_500_000_000,
-            "compaction_ms": 86_400_000, "segment_bytes_max": 100_000_000,
+            "compaction_tombstones_ms": 86_400_000, "segment_bytes_max": 100_000_000,
             "compaction_lag_max_ms": 604_800_000, "compaction_lag_min_ms": null,
-            "compaction_dirty_percent": 50, "kafka_compression": "producer",
+            "compaction_dirty_percent": 50, "kafka_compression": null, "partitions": 1,
             "segment_age_max_ms": 604_800_000, "batch_bytes_max": 1 << 20,
             "timestamps": "producer", "durability": "durable", "read_level": "durable",
         })

@@ -19,6 +19,7 @@ mod output;
 mod process;
 mod produce;
 mod serve;
+mod settings;
 mod stderr;
 mod system;
 mod topic;

@@ -5,15 +5,10 @@ use super::consume::{check_position, same_topic};
 use super::failure::{Failure, Failures, OF_PROCESS, Outcome, forcible, warn};
 use super::input::Confirmation;
 use super::output::{Listing, Output, cell, count_bar};
-use super::values::{
-    Level, count_of, parse_bytes, parse_bytes_u32, parse_duration, show_bytes, show_duration,
-    show_exact_bytes,
-};
-use annals::{
-    Broker, Compaction, ErrorKind, FlatOptions, Retention, StartAt, TimestampSource, Topic,
-    TopicOptions,
-};
-use clap::{Args, Subcommand, ValueEnum};
+use super::settings::{self, Settings};
+use super::values::{count_of, show_bytes, show_duration};
+use annals::{Broker, Compaction, ErrorKind, StartAt, Topic, TopicOptions};
+use clap::Subcommand;
 use serde::{Serialize, Serializer};
 use std::fmt;
 use std::io::Write;
@@ -128,161 +123,15 @@ On a terminal, the command asks before it deletes.")]
     },
 }
 
-#[derive(Args, Debug)]
-pub struct Settings {
-    /// Number of partitions, 1 to 100000 [new topic: 1].
-    #[arg(long, value_name = "N")]
-    partitions: Option<u32>,
-    /// How long records are kept: forever, an age (7d), a size for each partition (10GiB), or both
-    /// (7d,10GiB) [new topic: forever].
-    #[arg(long, value_name = "WHAT", value_parser = parse_retention)]
-    retention: Option<Retention>,
-    /// Keep only the last record of each key, and the tombstones of deleted keys for this time:
-    /// off, or an age (1d) [new topic: off].
-    #[arg(long, value_name = "WHAT", value_parser = parse_compaction)]
-    compaction: Option<Compaction>,
-    /// Longest time for which replaced or deleted records stay in the files [new topic: 7d if it is
-    /// compacted].
-    #[arg(long, value_name = "AGE", value_parser = parse_duration)]
-    compaction_lag_max: Option<Duration>,
-    /// Time for which a record has to be in the log before it replaces earlier ones [new topic:
-    /// none].
-    #[arg(long, value_name = "AGE", value_parser = parse_duration)]
-    compaction_lag_min: Option<Duration>,
-    /// Percentage of the log that has to be new for a compaction to begin [new topic: 50].
-    #[arg(long, value_name = "PERCENT")]
-    compaction_dirty_percent: Option<u8>,
-    /// Codec in which the batches of Kafka's clients are stored: producer, none, gzip, snappy, lz4
-    /// or zstd [new topic: producer, which keeps them as they are sent].
-    #[arg(long, value_name = "CODEC", value_parser = parse_kafka_compression)]
-    kafka_compression: Option<KafkaCompression>,
-    /// Size at which a new file is begun, 4KiB to 1GiB [new topic: 64MiB, or a quarter of the
-    /// retention].
-    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
-    segment_bytes_max: Option<u64>,
-    /// Age at which a new file is begun, at least 1s [new topic: 7d].
-    #[arg(long, value_name = "AGE", value_parser = parse_duration)]
-    segment_age_max: Option<Duration>,
-    /// Largest batch, and so the largest record, 1KiB to 64MiB [new topic: 1MiB].
-    #[arg(long, value_name = "SIZE", value_parser = parse_bytes_u32)]
-    batch_bytes_max: Option<u32>,
-    /// Where timestamps come from [new topic: producer].
-    #[arg(long, value_name = "SOURCE")]
-    timestamps: Option<Timestamps>,
-    /// When a record counts as acknowledged, unless the producer says otherwise [new topic:
-    /// durable].
-    #[arg(long, value_name = "LEVEL")]
-    durability: Option<Level>,
-    /// Which records `annals consume` prints, and `Partition::read` returns [new topic: durable].
-    #[arg(long, value_name = "LEVEL")]
-    read_level: Option<Level>,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum Timestamps {
-    /// The time of the record, or the time at which it was sent.
-    Producer,
-    /// The time at which the log stored the record.
-    Append,
-}
-
-impl From<Timestamps> for TimestampSource {
-    fn from(timestamps: Timestamps) -> Self {
-        match timestamps {
-            Timestamps::Producer => Self::Producer,
-            Timestamps::Append => Self::Append,
-        }
-    }
-}
-
-/// `None` keeps the codec of each client.
-type KafkaCompression = Option<annals::Compression>;
-
-fn parse_kafka_compression(text: &str) -> Result<KafkaCompression, String> {
-    if text == "producer" {
-        return Ok(None);
-    }
-    text.parse()
-        .map(Some)
-        .map_err(|_| "expected producer, none, gzip, snappy, lz4 or zstd".to_owned())
-}
-
-/// Reads `forever`, an age, a size, or both.
-fn parse_retention(text: &str) -> Result<Retention, String> {
-    if text == "forever" {
-        return Ok(Retention::Forever);
-    }
-    if let Some((age, size)) = text.split_once(',') {
-        return Ok(Retention::AgeOrBytes(
-            parse_duration(age.trim())?,
-            parse_bytes(size.trim())?,
+/// Warns if the topic does not have the settings that were given.
+fn warn_unless_set(settings: &Settings, topic: &Topic) {
+    let options = topic.options();
+    if settings::effective(settings.apply(options)).ne(settings::effective(options)) {
+        let name = topic.name();
+        warn(format_args!(
+            "topic {name} exists with other settings, and keeps them\n  \
+             next: change them with `annals topic alter {name}`"
         ));
-    }
-    if text.parse::<f64>().is_ok() {
-        return Err("this can be an age or a size: write for example 30d or 30GiB".to_owned());
-    }
-    // A user who means months would get megabytes, and lose nearly all records.
-    if text.ends_with('M') {
-        return Err("this can be an age or a size: write for example 180d or 6MiB".to_owned());
-    }
-    let retention = match (parse_duration(text), parse_bytes(text)) {
-        (Ok(_), Ok(_)) => {
-            return Err(
-                "this can be an age or a size: write for example 500min or 500MiB".to_owned(),
-            );
-        }
-        (Ok(age), _) => Ok(Retention::Age(age)),
-        (_, size) => size.map(Retention::Bytes),
-    };
-    retention
-        .map_err(|_| "expected forever, an age (7d), a size (10GiB), or both (7d,10GiB)".to_owned())
-}
-
-/// Reads `off`, or how long tombstones stay.
-fn parse_compaction(text: &str) -> Result<Compaction, String> {
-    if text == "off" {
-        return Ok(Compaction::Off);
-    }
-    parse_duration(text)
-        .map(Compaction::ByKey)
-        .map_err(|_| "expected off, or how long tombstones stay (1d)".to_owned())
-}
-
-impl Settings {
-    /// The options, with the settings that were given.
-    pub fn apply(&self, old: TopicOptions) -> TopicOptions {
-        let retention = self.retention.unwrap_or(old.retention);
-        let new = FlatOptions {
-            partitions: self.partitions.unwrap_or(old.partitions),
-            segment_bytes_max: self.segment_bytes_max.or(old.segment_bytes_max),
-            segment_age_max: self.segment_age_max.or(old.segment_age_max),
-            batch_bytes_max: self.batch_bytes_max.unwrap_or(old.batch_bytes_max),
-            retention_age: retention.age(),
-            retention_bytes: retention.bytes(),
-            tombstone_age: self.compaction.unwrap_or(old.compaction).tombstone_age(),
-            compaction_lag_max: self.compaction_lag_max.or(old.compaction_lag_max),
-            compaction_lag_min: self.compaction_lag_min.or(old.compaction_lag_min),
-            compaction_dirty_percent: self
-                .compaction_dirty_percent
-                .unwrap_or(old.compaction_dirty_percent),
-            kafka_compression: self.kafka_compression.unwrap_or(old.kafka_compression),
-            timestamps: self.timestamps.map_or(old.timestamps, Into::into),
-            durability: self.durability.map_or(old.durability, Into::into),
-            read_level: self.read_level.map_or(old.read_level, Into::into),
-        };
-        new.into()
-    }
-
-    /// Warns if the topic does not have the settings that were given.
-    fn warn_unless_set(&self, topic: &Topic) {
-        let options = topic.options();
-        if FlatOptions::effective(self.apply(options)) != FlatOptions::effective(options) {
-            let name = topic.name();
-            warn(format_args!(
-                "topic {name} exists with other settings, and keeps them\n  \
-                 next: change them with `annals topic alter {name}`"
-            ));
-        }
     }
 }
 
@@ -309,7 +158,7 @@ pub fn run(command: &Command, data: &DataDirectory, out: &mut Output) -> Outcome
                 && let Ok(viewer) = data.read()
                 && let Ok(topic) = viewer.topic(name)
             {
-                settings.warn_unless_set(&topic);
+                warn_unless_set(settings, &topic);
                 return Ok(());
             }
             let broker = data.create()?;
@@ -522,7 +371,7 @@ fn describe(
         name,
         id: format!("{:032x}", topic.id()),
         files: data.files_of(name).map(|path| path.display().to_string()),
-        settings: topic.options().into(),
+        settings: topic.options(),
         partitions,
         segments: segments.transpose()?,
     };
@@ -614,77 +463,19 @@ struct Description<'a> {
     name: &'a str,
     id: String,
     files: Option<String>,
-    settings: ShownSettings,
+    #[serde(serialize_with = "as_effective")]
+    settings: TopicOptions,
     partitions: Vec<PartitionRow>,
     #[serde(skip_serializing_if = "Option::is_none")]
     segments: Option<Vec<SegmentRow>>,
 }
 
-/// The options of a topic. Limits that are not set are `None`.
-#[derive(Serialize)]
-struct ShownSettings {
-    #[serde(rename = "retention_ms", serialize_with = "as_millis")]
-    retention_age: Option<Duration>,
-    retention_bytes: Option<u64>,
-    /// How long tombstones stay.
-    #[serde(rename = "compaction_ms", serialize_with = "as_millis")]
-    compaction: Option<Duration>,
-    #[serde(rename = "compaction_lag_max_ms", serialize_with = "as_millis")]
-    compaction_lag_max: Option<Duration>,
-    #[serde(rename = "compaction_lag_min_ms", serialize_with = "as_millis")]
-    compaction_lag_min: Option<Duration>,
-    compaction_dirty_percent: u8,
-    kafka_compression: String,
-    segment_bytes_max: Option<u64>,
-    #[serde(rename = "segment_age_max_ms", serialize_with = "as_millis")]
-    segment_age_max: Option<Duration>,
-    batch_bytes_max: u32,
-    timestamps: &'static str,
-    durability: String,
-    read_level: String,
+fn as_effective<S: Serializer>(options: &TopicOptions, to: S) -> Result<S::Ok, S::Error> {
+    to.collect_map(settings::effective(*options))
 }
 
 fn as_millis<S: Serializer>(duration: &Option<Duration>, to: S) -> Result<S::Ok, S::Error> {
     duration.map(|duration| duration.as_millis()).serialize(to)
-}
-
-impl From<TopicOptions> for ShownSettings {
-    fn from(options: TopicOptions) -> Self {
-        let FlatOptions {
-            partitions: _,
-            segment_bytes_max,
-            segment_age_max,
-            batch_bytes_max,
-            retention_age,
-            retention_bytes,
-            tombstone_age,
-            compaction_lag_max,
-            compaction_lag_min,
-            compaction_dirty_percent,
-            kafka_compression,
-            timestamps,
-            durability,
-            read_level,
-        } = FlatOptions::effective(options);
-        Self {
-            retention_age,
-            retention_bytes,
-            compaction: tombstone_age,
-            compaction_lag_max,
-            compaction_lag_min,
-            compaction_dirty_percent,
-            kafka_compression: kafka_compression.map_or("producer".into(), |it| it.to_string()),
-            segment_bytes_max,
-            segment_age_max,
-            batch_bytes_max,
-            timestamps: match timestamps {
-                TimestampSource::Producer => "producer",
-                TimestampSource::Append => "append",
-            },
-            durability: durability.to_string(),
-            read_level: read_level.to_string(),
-        }
-    }
 }
 
 /// A partition. If it cannot be read, or is on other brokers, its figures are `None`.
@@ -771,65 +562,12 @@ impl fmt::Display for SegmentRow {
 
 impl fmt::Display for Description<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ShownSettings {
-            retention_age,
-            retention_bytes,
-            compaction_lag_max,
-            compaction_lag_min,
-            compaction_dirty_percent,
-            kafka_compression,
-            compaction,
-            segment_bytes_max,
-            segment_age_max,
-            batch_bytes_max,
-            timestamps,
-            durability,
-            read_level,
-        } = &self.settings;
-        let rules = [
-            retention_age.map(show_duration),
-            retention_bytes.map(show_exact_bytes),
-        ];
-        let retention = rules
-            .into_iter()
-            .flatten()
-            .reduce(|all, rule| all + ", " + &rule);
-        let compaction = compaction.map(show_duration);
-        for (name, value) in [
-            ("topic", self.name),
-            ("id", &self.id),
-            ("partitions", &self.partitions.len().to_string()),
-            ("retention", retention.as_deref().unwrap_or("forever")),
-            ("compaction", compaction.as_deref().unwrap_or("off")),
-            (
-                "compaction-lag-max",
-                &cell(compaction_lag_max.map(show_duration)),
-            ),
-            (
-                "compaction-lag-min",
-                &cell(compaction_lag_min.map(show_duration)),
-            ),
-            (
-                "compaction-dirty-percent",
-                &compaction_dirty_percent.to_string(),
-            ),
-            ("kafka-compression", kafka_compression),
-            (
-                "segment-bytes-max",
-                &cell(segment_bytes_max.map(show_exact_bytes)),
-            ),
-            ("segment-age-max", &cell(segment_age_max.map(show_duration))),
-            (
-                "batch-bytes-max",
-                &show_exact_bytes((*batch_bytes_max).into()),
-            ),
-            ("timestamps", timestamps),
-            ("durability", durability),
-            ("read-level", read_level),
-            ("files", self.files.as_deref().unwrap_or("on the brokers")),
-        ] {
-            writeln!(out, "{name}\t{value}")?;
+        writeln!(out, "topic\t{}\nid\t{}", self.name, self.id)?;
+        for (option, value) in settings::describe(self.settings) {
+            writeln!(out, "{option}\t{value}")?;
         }
+        let files = self.files.as_deref().unwrap_or("on the brokers");
+        writeln!(out, "files\t{files}")?;
         writeln!(out, "\npartition\tlog start\tdurable\tlog end\tsize")?;
         for row in &self.partitions {
             let offsets = [row.log_start_offset, row.durable_offset, row.log_end_offset].map(cell);

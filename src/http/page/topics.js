@@ -128,39 +128,17 @@ function readersTab(topic) {
   return cards.length > 0 ? cards : h("p.card.empty", null, "No group reads this topic.");
 }
 
-const or = (text, format) => (value) => (value == null ? text : format(value));
-
-// The label, the format and the meaning of each setting.
-const SETTINGS = {
-  partitions: ["Partitions", formatNumber, "Records with one key go to one partition."],
-  retention_ms: ["Retention time", or("forever", formatMillis), "Older segments are deleted."],
-  retention_bytes: ["Retention size", or("unlimited", formatBytes),
-    "Beyond this, a partition deletes its oldest segments."],
-  compaction_tombstones_ms: ["Compaction",
-    or("off", (millis) => `by key, tombstones stay ${formatMillis(millis)}`),
-    "Keeps only the last record of each key."],
-  segment_bytes_max: ["Segment size", formatBytes, "A new file begins at this size."],
-  compaction_lag_max_ms: ["Compaction lag", or("unlimited", formatMillis),
-    "Replaced and deleted records are erased after this time."],
-  compaction_lag_min_ms: ["Compaction delay", or("none", formatMillis),
-    "A record replaces earlier ones only after this time."],
-  compaction_dirty_percent: ["Compaction threshold", (percent) => `${percent} %`,
-    "A compaction begins when this much of the log is new."],
-  kafka_compression: ["Compression", or("as sent", String),
-    "The codec in which the batches of Kafka's clients are stored."],
-  segment_age_max_ms: ["Segment age", formatMillis, "A new file begins at this age."],
-  batch_bytes_max: ["Largest batch", formatBytes, "Larger batches are refused."],
-  timestamps: ["Timestamps", String, "Whether the producer or the append sets the time."],
-  durability: ["Durability", String, "The level that a receipt waits for."],
-  read_level: ["Read level", String, "The level that a record needs before it is read."],
-};
-
 function settingsTab(settings) {
-  // A setting that has no entry above is shown under its own name.
-  const rows = Object.keys({ ...SETTINGS, ...settings }).map((name) => {
-    const [label, format, meaning] = SETTINGS[name] ?? [name, or("none", String), ""];
-    return [label, format(settings[name]), meaning];
-  });
+  const formats = {
+    count: formatNumber,
+    bytes: formatBytes,
+    millis: formatMillis,
+    percent: (percent) => `${percent} %`,
+    choice: String,
+  };
+  // The server makes `SETTINGS` from its table of settings.
+  const rows = SETTINGS.map(([name, label, { kind }, unset, meaning]) =>
+    [label, settings[name] == null ? unset : formats[kind](settings[name]), `${meaning}.`]);
   return h("section.card", { key: "settings" }, table(rows, ([name]) => name, [
     ["Setting", ([name]) => name],
     ["Value", ([, value]) => h("strong", null, value)],

@@ -386,7 +386,7 @@ impl Topics {
                 resource_type: configs::TOPIC,
                 resource_name: (**name).into(),
                 configuration_keys: Some(
-                    configs::SETTINGS.iter().map(|it| it.name.into()).collect()
+                    configs::Setting::all().map(|it| it.name.into()).collect()
                 ),
             })
         };

@@ -2,8 +2,9 @@
 
 use crate::kafka::protocol::codes::Answer;
 use crate::kafka::protocol::wire::describe_configs_response::DescribeConfigsResourceResult as Entry;
-use crate::record::{Compression, TimestampSource};
-use crate::storage::settings::{FlatOptions, Retention, TopicOptions};
+use crate::record::Compression;
+use crate::storage::settings::{Compaction, Retention, SettingKind, TopicOptions, TopicSetting};
+use serde_json::Value;
 use std::time::Duration;
 
 /// The types of resources.
@@ -45,197 +46,118 @@ const DEFAULT_TOMBSTONE_AGE: Duration = Duration::from_secs(86_400);
 /// Kafka keeps the retention and the time for tombstones apart from the policy that uses them.
 #[derive(Clone, Copy)]
 pub(crate) struct TopicConfig {
-    /// Its `tombstone_age` is not used.
-    pub(crate) flat: FlatOptions,
-    tombstone_age: Duration,
+    /// These have a retention and a compaction even if the policy does not use them.
+    kept: TopicOptions,
     compacts: bool,
     deletes: bool,
     replica_count: usize,
 }
 
-/// A setting that annals has.
+/// One of Kafka's configs that a topic can change.
+#[derive(Clone, Copy)]
 pub(crate) struct Setting {
     pub(crate) name: &'static str,
-    pub(crate) kind: Type,
-    pub(crate) get: fn(&TopicConfig) -> String,
-    /// `None` if the text is no valid value.
-    set: fn(&mut TopicConfig, &str) -> Option<()>,
-    /// Copies the value from another topic. Unlike `get` and `set`, this keeps it unset.
-    copy: fn(&mut TopicConfig, &TopicConfig),
+    /// `None` for `cleanup.policy`, which is stored only as its effect on other settings.
+    row: Option<&'static TopicSetting>,
 }
 
-pub(crate) const SETTINGS: &[Setting] = &[
-    Setting {
-        name: "cleanup.policy",
-        kind: Type::List,
-        get: |config| match (config.compacts, config.deletes) {
-            (true, true) => "compact,delete".into(),
-            (true, false) => "compact".into(),
-            (false, true) => "delete".into(),
-            (false, false) => String::new(),
-        },
-        set: |config, text| {
-            config.compacts = items(text).any(|item| item == "compact");
-            config.deletes = items(text).any(|item| item == "delete");
-            let is_known = |item| ["compact", "delete"].contains(&item);
-            items(text).all(is_known).then_some(())
-        },
-        copy: |config, from| (config.compacts, config.deletes) = (from.compacts, from.deletes),
-    },
-    Setting {
-        name: "retention.ms",
-        kind: Type::Long,
-        get: |config| config.flat.retention_age.map_or("-1".into(), show_age),
-        set: |config, text| {
-            config.flat.retention_age = parse_limit(text)?.map(to_age);
-            Some(())
-        },
-        copy: |config, from| config.flat.retention_age = from.flat.retention_age,
-    },
-    Setting {
-        name: "retention.bytes",
-        kind: Type::Long,
-        get: |config| (config.flat.retention_bytes).map_or("-1".into(), |it| it.to_string()),
-        set: |config, text| {
-            config.flat.retention_bytes = parse_limit(text)?;
-            Some(())
-        },
-        copy: |config, from| config.flat.retention_bytes = from.flat.retention_bytes,
-    },
-    Setting {
-        name: "delete.retention.ms",
-        kind: Type::Long,
-        get: |config| show_age(config.tombstone_age),
-        set: |config, text| {
-            config.tombstone_age = to_age(text.parse().ok()?);
-            Some(())
-        },
-        copy: |config, from| config.tombstone_age = from.tombstone_age,
-    },
-    Setting {
-        name: "max.compaction.lag.ms",
-        kind: Type::Long,
-        get: |config| show_age(config.options().compaction_lag().unwrap_or(Duration::MAX)),
-        set: |config, text| {
-            config.flat.compaction_lag_max = parse_limit(text)?.map(to_age);
-            Some(())
-        },
-        copy: |config, from| config.flat.compaction_lag_max = from.flat.compaction_lag_max,
-    },
-    Setting {
-        name: "min.compaction.lag.ms",
-        kind: Type::Long,
-        get: |config| show_age(config.flat.compaction_lag_min.unwrap_or_default()),
-        set: |config, text| {
-            let millis = text.parse().ok()?;
-            config.flat.compaction_lag_min = (millis > 0).then(|| to_age(millis));
-            Some(())
-        },
-        copy: |config, from| config.flat.compaction_lag_min = from.flat.compaction_lag_min,
-    },
-    Setting {
-        name: "min.cleanable.dirty.ratio",
-        kind: Type::Double,
-        get: |config| (f64::from(config.flat.compaction_dirty_percent) / 100.0).to_string(),
-        set: |config, text| {
-            let ratio: f64 = text.parse().ok().filter(|it| (0.0..=1.0).contains(it))?;
-            config.flat.compaction_dirty_percent = (ratio * 100.0).round() as u8;
-            Some(())
-        },
-        copy: |config, from| {
-            config.flat.compaction_dirty_percent = from.flat.compaction_dirty_percent;
-        },
-    },
-    Setting {
-        name: "compression.type",
-        kind: Type::String,
-        get: |config| match config.flat.kafka_compression {
-            None => "producer".into(),
-            Some(Compression::None) => "uncompressed".into(),
-            Some(codec) => codec.to_string(),
-        },
-        set: |config, text| {
-            config.flat.kafka_compression = match text {
-                "producer" => None,
-                "uncompressed" => Some(Compression::None),
-                codec => Some(codec.parse().ok()?),
-            };
-            Some(())
-        },
-        copy: |config, from| config.flat.kafka_compression = from.flat.kafka_compression,
-    },
-    Setting {
-        name: "segment.bytes",
-        kind: Type::Int,
-        get: |config| config.options().roll_bytes().to_string(),
-        set: |config, text| {
-            let bytes: u64 = text.parse().ok()?;
-            config.flat.segment_bytes_max = Some(bytes.clamp(4 << 10, 1 << 30));
-            Some(())
-        },
-        copy: |config, from| config.flat.segment_bytes_max = from.flat.segment_bytes_max,
-    },
-    Setting {
-        name: "segment.ms",
-        kind: Type::Long,
-        get: |config| show_age(config.options().roll_age()),
-        set: |config, text| {
-            config.flat.segment_age_max = Some(to_age(text.parse().ok()?));
-            Some(())
-        },
-        copy: |config, from| config.flat.segment_age_max = from.flat.segment_age_max,
-    },
-    Setting {
-        name: "max.message.bytes",
-        kind: Type::Int,
-        get: |config| config.flat.batch_bytes_max.to_string(),
-        set: |config, text| {
-            config.flat.batch_bytes_max = text.parse().ok()?;
-            Some(())
-        },
-        copy: |config, from| config.flat.batch_bytes_max = from.flat.batch_bytes_max,
-    },
-    Setting {
-        name: "message.timestamp.type",
-        kind: Type::String,
-        get: |config| match config.flat.timestamps {
-            TimestampSource::Producer => "CreateTime".into(),
-            TimestampSource::Append => "LogAppendTime".into(),
-        },
-        set: |config, text| {
-            config.flat.timestamps = match text {
-                "CreateTime" => TimestampSource::Producer,
-                "LogAppendTime" => TimestampSource::Append,
-                _ => return None,
-            };
-            Some(())
-        },
-        copy: |config, from| config.flat.timestamps = from.flat.timestamps,
-    },
-    Setting {
-        name: "annals.durability",
-        kind: Type::String,
-        get: |config| config.flat.durability.to_string(),
-        set: |config, text| {
-            config.flat.durability = text.parse().ok()?;
-            Some(())
-        },
-        copy: |config, from| config.flat.durability = from.flat.durability,
-    },
-    Setting {
-        name: "annals.read.level",
-        kind: Type::String,
-        get: |config| config.flat.read_level.to_string(),
-        set: |config, text| {
-            config.flat.read_level = text.parse().ok()?;
-            Some(())
-        },
-        copy: |config, from| config.flat.read_level = from.flat.read_level,
-    },
-];
+impl Setting {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        let rows = TopicSetting::ALL.iter();
+        let rows = rows.filter_map(|row| Some((row.kafka?, Some(row))));
+        let all = [("cleanup.policy", None)].into_iter().chain(rows);
+        all.map(|(name, row)| Self { name, row })
+    }
 
-/// The settings whose values follow from others, unless they are set.
-const DERIVED: [&str; 3] = ["max.compaction.lag.ms", "segment.bytes", "segment.ms"];
+    pub(crate) fn find(name: &str) -> Option<Self> {
+        Self::all().find(|setting| setting.name == name)
+    }
+
+    pub(crate) fn kind(self) -> Type {
+        let Some(row) = self.row else {
+            return Type::List;
+        };
+        match row.kind {
+            SettingKind::Choice(_) => Type::String,
+            SettingKind::Percent => Type::Double,
+            _ if i32::try_from(*row.range.end()).is_ok() => Type::Int,
+            _ => Type::Long,
+        }
+    }
+
+    /// Whether the value follows from other settings, unless it is set.
+    fn is_derived(self) -> bool {
+        self.row.is_some_and(|row| row.derived.is_some())
+    }
+
+    pub(crate) fn get(self, config: &TopicConfig) -> String {
+        match self.row {
+            Some(row) if self.is_derived() => show_value(row, &row.effective(&config.options())),
+            Some(row) => show_value(row, &row.get(&config.kept)),
+            None => match (config.compacts, config.deletes) {
+                (true, true) => "compact,delete".into(),
+                (true, false) => "compact".into(),
+                (false, true) => "delete".into(),
+                (false, false) => String::new(),
+            },
+        }
+    }
+
+    /// Returns `None` if the text is no valid value.
+    fn set(self, config: &mut TopicConfig, text: &str) -> Option<()> {
+        if let Some(row) = self.row {
+            return row.set(&mut config.kept, &parse_value(row, text)?);
+        }
+        config.compacts = items(text).any(|item| item == "compact");
+        config.deletes = items(text).any(|item| item == "delete");
+        let is_known = |item| ["compact", "delete"].contains(&item);
+        items(text).all(is_known).then_some(())
+    }
+
+    /// Copies the value from another topic. Unlike `get` and `set`, this keeps it unset.
+    fn copy(self, config: &mut TopicConfig, from: &TopicConfig) {
+        match self.row {
+            Some(row) => row
+                .set(&mut config.kept, &row.get(&from.kept))
+                .expect("the value is from the same field"),
+            None => (config.compacts, config.deletes) = (from.compacts, from.deletes),
+        }
+    }
+}
+
+/// Converts a stored value to Kafka's text.
+fn show_value(row: &TopicSetting, value: &Value) -> String {
+    let mut spellings = row.kafka_values.iter();
+    if let Some((text, _)) = spellings.find(|(_, stored)| Value::from(*stored) == *value) {
+        return (*text).to_owned();
+    }
+    match value.as_u64() {
+        Some(percent) if row.kind == SettingKind::Percent => (percent as f64 / 100.0).to_string(),
+        Some(number) => number.min(i64::MAX.unsigned_abs()).to_string(),
+        None => value.as_str().unwrap_or_default().to_owned(),
+    }
+}
+
+/// Converts Kafka's text to a stored value.
+fn parse_value(row: &TopicSetting, text: &str) -> Option<Value> {
+    if let Some((_, stored)) = row.kafka_values.iter().find(|it| it.0 == text) {
+        return Some((*stored).into());
+    }
+    let number = match row.kind {
+        SettingKind::Choice(_) => {
+            // A word that Kafka spells differently is refused in its stored form.
+            let word = Value::from(text.to_lowercase());
+            return (word == show_value(row, &word)).then_some(word);
+        }
+        SettingKind::Percent => {
+            let ratio: f64 = text.parse().ok().filter(|it| (0.0..=1.0).contains(it))?;
+            (ratio * 100.0).round() as u64
+        }
+        _ => text.parse().ok()?,
+    };
+    let clamped = number.clamp(*row.range.start(), *row.range.end());
+    Some(if row.is_clamped { clamped } else { number }.into())
+}
 
 /// A setting of Kafka that a topic cannot change.
 ///
@@ -328,32 +250,17 @@ fn items(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|it| !it.is_empty())
 }
 
-/// A number, or `None` for the values that stand for no limit.
-fn parse_limit(text: &str) -> Option<Option<u64>> {
-    match text.parse().ok()? {
-        -1 | i64::MAX => Some(None),
-        number => u64::try_from(number).ok().map(Some),
-    }
-}
-
-/// Ages are rounded up to a second, which is the least that a topic can have.
-fn to_age(millis: u64) -> Duration {
-    Duration::from_millis(millis.max(1000))
-}
-
 pub(crate) fn show_age(age: Duration) -> String {
     crate::sys::clock::millis(age).to_string()
 }
 
 impl TopicConfig {
     pub(crate) fn of(options: TopicOptions) -> Self {
-        // A new rule needs a row in the table above, or Kafka's clients cannot see or change it.
-        let Retention { age: _, bytes: _ } = options.retention;
-        let flat = FlatOptions::from(options);
-        let compacts = flat.tombstone_age.is_some();
+        let tombstone_age = options.compaction.tombstone_age();
+        let compacts = tombstone_age.is_some();
+        let compaction = Compaction::ByKey(tombstone_age.unwrap_or(DEFAULT_TOMBSTONE_AGE));
         Self {
-            flat,
-            tombstone_age: flat.tombstone_age.unwrap_or(DEFAULT_TOMBSTONE_AGE),
+            kept: options.compaction(compaction),
             compacts,
             deletes: !compacts || options.retention != Retention::Forever,
             replica_count: 1,
@@ -369,14 +276,14 @@ impl TopicConfig {
     }
 
     fn options(&self) -> TopicOptions {
-        let mut flat = self.flat;
-        flat.tombstone_age = self.compacts.then_some(self.tombstone_age);
-        let options = TopicOptions::from(flat);
-        if self.deletes {
-            options
-        } else {
-            options.retention(Retention::Forever)
+        let mut options = self.kept;
+        if !self.compacts {
+            options.compaction = Compaction::Off;
         }
+        if !self.deletes {
+            options.retention = Retention::Forever;
+        }
+        options
     }
 
     pub(crate) fn to_options(self) -> Answer<TopicOptions> {
@@ -393,7 +300,7 @@ impl TopicConfig {
             refuse!(INVALID_CONFIG, "{name} needs a value");
         };
         if let Some(setting) = find_setting(name)? {
-            let set = (setting.set)(self, value);
+            let set = setting.set(self, value);
             return set.ok_or_else(|| refusal!(INVALID_CONFIG, "{name} cannot be {value:?}"));
         }
         let fixed = FIXED_SETTINGS.iter().find(|it| it.name == name);
@@ -407,11 +314,11 @@ impl TopicConfig {
         match (operation, find_setting(name)?) {
             (SET, _) => self.set(name, value),
             (DELETE, setting) => {
-                setting.inspect(|setting| (setting.copy)(self, defaults));
+                setting.inspect(|setting| setting.copy(self, defaults));
                 Ok(())
             }
-            (APPEND | SUBTRACT, Some(setting)) if setting.kind == Type::List => {
-                let (present, given) = ((setting.get)(self), value.unwrap_or_default());
+            (APPEND | SUBTRACT, Some(setting)) if setting.kind() == Type::List => {
+                let (present, given) = (setting.get(self), value.unwrap_or_default());
                 let mut list: Vec<_> = items(&present).collect();
                 list.retain(|item| items(given).all(|other| other != *item));
                 if operation == APPEND {
@@ -431,15 +338,15 @@ impl TopicConfig {
         replica_count: usize,
     ) -> impl Iterator<Item = Entry> {
         let (config, defaults) = (Self::of(options), Self::of(defaults));
-        let own = SETTINGS.iter().map(move |setting| {
+        let own = Setting::all().map(move |setting| {
             // A value that follows from other settings was not set itself.
             let mut reset = config;
-            (setting.copy)(&mut reset, &defaults);
-            let value = (setting.get)(&config);
-            let is_set = value != (setting.get)(&reset)
-                || DERIVED.contains(&setting.name) && config.flat != reset.flat;
+            setting.copy(&mut reset, &defaults);
+            let value = setting.get(&config);
+            let is_set =
+                value != setting.get(&reset) || setting.is_derived() && config.kept != reset.kept;
             let source = if is_set { SOURCE_TOPIC } else { SOURCE_DEFAULT };
-            entry(setting.name, setting.kind, value, source)
+            entry(setting.name, setting.kind(), value, source)
         });
         let fixed = FIXED_SETTINGS.iter().map(move |fixed| {
             let value = fixed.value(replica_count);
@@ -457,11 +364,11 @@ impl TopicConfig {
     pub(crate) fn read(entries: &[Entry]) -> TopicOptions {
         let mut config = Self::of(TopicOptions::new());
         for entry in entries {
-            let is_set = entry.config_source == SOURCE_TOPIC || !DERIVED.contains(&&*entry.name);
-            if let Some(setting) = SETTINGS.iter().find(|it| it.name == &*entry.name)
-                && let Some(value) = entry.value.as_deref().filter(|_| is_set)
+            if let Some(setting) = Setting::find(&entry.name)
+                && (entry.config_source == SOURCE_TOPIC || !setting.is_derived())
+                && let Some(value) = entry.value.as_deref()
             {
-                (setting.set)(&mut config, value);
+                setting.set(&mut config, value);
             }
         }
         config.options()
@@ -480,28 +387,27 @@ impl TopicConfig {
         // Kafka keeps the values that a policy does not use, and the next policy would use them.
         let needs_all =
             old.is_none() || (before.compacts, before.deletes) != (after.compacts, after.deletes);
-        SETTINGS.iter().filter_map(move |setting| {
+        Setting::all().filter_map(move |setting| {
             let (old, new) = (before.chosen_value(setting), after.chosen_value(setting));
-            let is_common =
-                !DERIVED.contains(&setting.name) && !setting.name.starts_with("annals.");
+            let is_common = !setting.is_derived() && !setting.name.starts_with("annals.");
             (old != new || needs_all && is_common).then_some((setting.name, new))
         })
     }
 
     /// The value of a setting, unless it follows from others.
-    fn chosen_value(&self, setting: &Setting) -> Option<String> {
+    fn chosen_value(&self, setting: Setting) -> Option<String> {
         // No other setting may affect the value.
         let defaults = Self::of(TopicOptions::new());
         let mut alone = defaults;
-        (setting.copy)(&mut alone, self);
-        let is_derived = DERIVED.contains(&setting.name) && alone.flat == defaults.flat;
-        (!is_derived).then(|| (setting.get)(&alone))
+        setting.copy(&mut alone, self);
+        let is_derived = setting.is_derived() && alone.kept == defaults.kept;
+        (!is_derived).then(|| setting.get(&alone))
     }
 }
 
 /// The setting with this name. `None` if it is one of the fixed ones.
-fn find_setting(name: &str) -> Answer<Option<&'static Setting>> {
-    let setting = SETTINGS.iter().find(|setting| setting.name == name);
+fn find_setting(name: &str) -> Answer<Option<Setting>> {
+    let setting = Setting::find(name);
     if setting.is_none() && FIXED_SETTINGS.iter().all(|fixed| fixed.name != name) {
         refuse!(INVALID_CONFIG, "Unknown topic config name: {name}");
     }

@@ -5,7 +5,7 @@
 
 use crate::coordinator::ensure_group_name;
 use crate::kafka::protocol::configs::{
-    BROKER, Change, DELETE, GROUP, SET, SETTINGS, SOURCE_BROKER, TOPIC, TopicConfig, Type, entry,
+    BROKER, Change, DELETE, GROUP, SET, SOURCE_BROKER, Setting, TOPIC, TopicConfig, Type, entry,
     show_age,
 };
 use crate::kafka::server::access::{Operation, Resource};
@@ -117,7 +117,7 @@ fn describe_broker(call: &Call, name: &str) -> Answer<Vec<Entry>> {
         ("default.replication.factor", Type::Int,     cluster.replica_count().to_string()),
         ("max.connections",            Type::Int,     options.connections_max.to_string()),
         ("node.id",                    Type::Int,     number),
-        ("num.partitions",             Type::Int,     defaults.flat.partitions.to_string()),
+        ("num.partitions",             Type::Int,     options.topic_defaults.partitions.to_string()),
         ("queued.max.request.bytes",   Type::Long,    options.memory_bytes_max.to_string()),
         ("socket.request.max.bytes",   Type::Int,     options.request_bytes_max.to_string()),
     ];
@@ -131,8 +131,8 @@ fn describe_broker(call: &Call, name: &str) -> Answer<Vec<Entry>> {
         ("message.max.bytes", "max.message.bytes"),
     ];
     let of_topics = of_topics.into_iter().filter_map(|(name, in_topics)| {
-        let setting = SETTINGS.iter().find(|it| it.name == in_topics)?;
-        Some((name, setting.kind, (setting.get)(&defaults)))
+        let setting = Setting::find(in_topics)?;
+        Some((name, setting.kind(), setting.get(&defaults)))
     });
     let describe = |(name, kind, value)| {
         let mut entry = entry(name, kind, value, SOURCE_BROKER);
@@ -266,7 +266,7 @@ impl Alteration<'_> {
         let defaults = TopicConfig::of(call.service().options.topic_defaults);
         let change = |old| {
             let mut config = TopicConfig::of(old).with_replicas(call.cluster().replica_count());
-            for setting in SETTINGS.iter().filter(|_| self.resets_others) {
+            for setting in Setting::all().filter(|_| self.resets_others) {
                 config.change(&(DELETE, setting.name, None), &defaults)?;
             }
             for change in &self.changes {

@@ -1,6 +1,6 @@
 //! The file with the settings of a server. `docs/server.md` describes it.
 
-use crate::topic::Settings;
+use crate::settings::Settings;
 use crate::values::{parse_bytes, parse_duration};
 use annals::http::Host;
 use annals::kafka::{

@@ -1,25 +1,25 @@
 //! The settings of a topic: their fields, defaults and limits, and the form in which they are
 //! stored.
 //!
-//! To add a setting, add a field to [`TopicOptions`] or [`Retention`]. The code that has to know
-//! all settings destructures these types without `..`, so the compiler names each place to change.
-//! That includes the tool, by way of [`FlatOptions`]. The compiler cannot name the console's list
-//! of labels in `http/page/topics.js`.
+//! To add a setting, add a field with its default and its setter to [`TopicOptions`], and a row to
+//! the [`table`].
+
+mod table;
+
+pub use table::{SettingKind, TopicSetting};
 
 use crate::Result;
 use crate::error::Reason;
 use crate::record::{Compression, TimestampSource};
 use crate::storage::shard_map::ShardMap;
 use crate::sys::receipt::Durability;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use std::ops::RangeInclusive;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use serde_json::{Map, Value};
 use std::time::Duration;
 
 const DEFAULT_SEGMENT_BYTES: u64 = 64 << 20;
 const DEFAULT_SEGMENT_AGE: Duration = Duration::from_secs(7 * 86_400);
 const DEFAULT_COMPACTION_LAG: Duration = Duration::from_secs(7 * 86_400);
-const DEFAULT_DIRTY_PERCENT: u8 = 50;
 /// The smallest segment size that is derived from a retention by size. It has a minimum because
 /// each segment costs syncs.
 const DERIVED_SEGMENT_BYTES_MIN: u64 = 16 << 10;
@@ -89,7 +89,7 @@ impl Default for TopicOptions {
             compaction: Compaction::Off,
             compaction_lag_max: None,
             compaction_lag_min: None,
-            compaction_dirty_percent: DEFAULT_DIRTY_PERCENT,
+            compaction_dirty_percent: 50,
             kafka_compression: None,
             timestamps: TimestampSource::Producer,
             durability: Durability::Durable,
@@ -348,65 +348,30 @@ impl TopicOptions {
 
     /// Refuses a setting that is outside of its limits.
     pub(crate) fn check(&self) -> Result<()> {
-        check_range("partitions", self.partitions, 1..=Self::PARTITIONS_MAX)
-            .map_err(|error| error.because(Reason::InvalidPartitions))?;
-        self.check_log_settings()
-            .map_err(|error| error.because(Reason::InvalidSetting))
-    }
-
-    fn check_log_settings(&self) -> Result<()> {
-        let FlatOptions {
-            partitions: _,
-            segment_bytes_max,
-            segment_age_max,
-            batch_bytes_max,
-            retention_age,
-            retention_bytes: _,
-            tombstone_age,
-            compaction_lag_max,
-            compaction_lag_min,
-            compaction_dirty_percent,
-            kafka_compression: _,
-            timestamps: _,
-            durability: _,
-            read_level: _,
-        } = (*self).into();
-
-        if let Some(bytes) = segment_bytes_max {
-            check_range("segment_bytes_max", bytes, 4 << 10..=1 << 30)?;
+        for setting in TopicSetting::ALL {
+            setting.ensure_in_range(self)?;
         }
-        check_range("batch_bytes_max", batch_bytes_max, 1 << 10..=64 << 20)?;
-        check_age("segment_age_max", segment_age_max)?;
-        check_age("compaction_lag_max", compaction_lag_max)?;
-        check_age("compaction_lag_min", compaction_lag_min)?;
-        if compaction_lag_max.is_some_and(|lag_max| compaction_lag_min > Some(lag_max)) {
-            bail!(
+        if (self.compaction_lag_max).is_some_and(|max| self.compaction_lag_min > Some(max)) {
+            let error = error!(
                 InvalidInput,
                 "compaction_lag_min must not be longer than compaction_lag_max"
             );
+            return Err(error.because(Reason::InvalidSetting));
         }
-        check_range(
-            "compaction_dirty_percent",
-            compaction_dirty_percent,
-            0..=100,
-        )?;
-        check_age("the age of the retention", retention_age)?;
-        check_age("the time for which tombstones stay", tombstone_age)
+        Ok(())
     }
 
     /// The options that differ from `other`: their names in the topic's file, and both values.
-    pub(crate) fn differences(self, other: Self) -> Vec<(String, String, String)> {
+    pub(crate) fn differences(self, other: Self) -> Vec<(&'static str, String, String)> {
         // Compare the stored form, because a topic keeps its durations only in milliseconds.
-        let [own, other] = [self, other].map(|it| serde_json::json!(FlatOptions::from(it)));
-        let show = |value: &Value| match value {
+        let show = |value| match value {
             Value::Null => "none".to_owned(),
-            Value::String(text) => text.clone(),
+            Value::String(text) => text,
             number => number.to_string(),
         };
-        let fields = own.as_object().into_iter().flatten();
-        fields
-            .filter(|(name, value)| **value != other[name])
-            .map(|(name, value)| (name.clone(), show(value), show(&other[name])))
+        let all = TopicSetting::ALL.iter();
+        all.filter(|it| it.get(&self) != it.get(&other))
+            .map(|it| (it.name, show(it.get(&self)), show(it.get(&other))))
             .collect()
     }
 
@@ -450,7 +415,7 @@ impl TopicDefinition {
     pub(crate) fn to_text(&self) -> String {
         let stored = StoredTopic {
             id: format!("{:032x}", self.id),
-            settings: self.options.into(),
+            settings: self.options,
             shard_counts: self.shards.clone(),
         };
         let json = serde_json::to_string_pretty(&stored).expect("numbers and names fit into JSON");
@@ -488,7 +453,7 @@ impl TopicDefinition {
         };
         let stored: StoredTopic = serde_json::from_str(json).map_err(|error| unknown(&error))?;
         let id = u128::from_str_radix(&stored.id, 16).map_err(|error| unknown(&error))?;
-        let (options, shards) = (TopicOptions::from(stored.settings), stored.shard_counts);
+        let (options, shards) = (stored.settings, stored.shard_counts);
         options.check().map_err(|error| unknown(&error))?;
         if !shards.is_valid(options.partitions) {
             return Err(unknown(&"`shard_counts` is out of range"));
@@ -503,27 +468,6 @@ impl TopicDefinition {
 
 fn with_checksum(text: &str) -> String {
     format!("{text}crc32 {:08x}\n", crc32fast::hash(text.as_bytes()))
-}
-
-fn check_range<T>(name: &str, value: T, range: RangeInclusive<T>) -> Result<()>
-where
-    T: PartialOrd + std::fmt::Display,
-{
-    if !range.contains(&value) {
-        let (least, most) = range.into_inner();
-        bail!(
-            InvalidInput,
-            "{name} is {value}: it must be between {least} and {most}"
-        );
-    }
-    Ok(())
-}
-
-fn check_age(name: &str, age: Option<Duration>) -> Result<()> {
-    if age.is_some_and(|age| age < Duration::from_secs(1)) {
-        bail!(InvalidInput, "{name} must be at least a second");
-    }
-    Ok(())
 }
 
 /// How long records are kept.
@@ -674,148 +618,27 @@ impl Compaction {
 #[serde(deny_unknown_fields)]
 struct StoredTopic {
     id: String,
-    settings: FlatOptions,
+    #[serde(serialize_with = "write_settings", deserialize_with = "read_settings")]
+    settings: TopicOptions,
     #[serde(default, skip_serializing_if = "ShardMap::is_initial")]
     shard_counts: ShardMap,
 }
 
-/// All settings side by side, as the file and the console have them.
-///
-/// This is not a stable interface. It is public only for the tool, and is exhaustive on purpose, so
-/// that the tool does not compile until it knows a new setting.
-///
-/// A new field needs `#[serde(default)]`, because older files lack it.
-///
-/// ```
-/// let flat = annals::FlatOptions::from(annals::TopicOptions::new());
-/// assert_eq!(flat.retention_age, None);
-/// ```
-#[doc(hidden)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct FlatOptions {
-    pub partitions: u32,
-    pub segment_bytes_max: Option<u64>,
-    #[serde(rename = "segment_age_max_ms", with = "millis")]
-    pub segment_age_max: Option<Duration>,
-    pub batch_bytes_max: u32,
-    #[serde(rename = "retention_ms", with = "millis")]
-    pub retention_age: Option<Duration>,
-    pub retention_bytes: Option<u64>,
-    #[serde(rename = "compaction_tombstones_ms", with = "millis")]
-    pub tombstone_age: Option<Duration>,
-    #[serde(rename = "compaction_lag_max_ms", with = "millis", default)]
-    pub compaction_lag_max: Option<Duration>,
-    #[serde(rename = "compaction_lag_min_ms", with = "millis", default)]
-    pub compaction_lag_min: Option<Duration>,
-    #[serde(default = "default_dirty_percent")]
-    pub compaction_dirty_percent: u8,
-    #[serde(default)]
-    pub kafka_compression: Option<Compression>,
-    pub timestamps: TimestampSource,
-    pub durability: Durability,
-    pub read_level: Durability,
+fn write_settings<S: Serializer>(options: &TopicOptions, to: S) -> Result<S::Ok, S::Error> {
+    let stored = TopicSetting::ALL.iter().filter(|it| it.is_stored(options));
+    to.collect_map(stored.map(|setting| (setting.name, setting.get(options))))
 }
 
-fn default_dirty_percent() -> u8 {
-    DEFAULT_DIRTY_PERCENT
-}
-
-impl FlatOptions {
-    /// The settings as they apply, also those that were not set.
-    pub fn effective(options: TopicOptions) -> Self {
-        Self {
-            segment_bytes_max: Some(options.roll_bytes()),
-            segment_age_max: Some(options.roll_age()),
-            compaction_lag_max: options.compaction_lag(),
-            ..options.into()
-        }
+/// A setting that the file lacks has its default.
+fn read_settings<'de, D: Deserializer<'de>>(from: D) -> Result<TopicOptions, D::Error> {
+    let mut options = TopicOptions::new();
+    for (name, value) in Map::deserialize(from)? {
+        let setting = TopicSetting::ALL.iter().find(|it| it.name == name);
+        setting
+            .and_then(|setting| setting.set(&mut options, &value))
+            .ok_or_else(|| de::Error::custom(format_args!("`{name}` is {value}")))?;
     }
-}
-
-impl From<TopicOptions> for FlatOptions {
-    fn from(options: TopicOptions) -> Self {
-        let TopicOptions {
-            partitions,
-            segment_bytes_max,
-            segment_age_max,
-            batch_bytes_max,
-            retention: Retention { age, bytes },
-            compaction,
-            compaction_lag_max,
-            compaction_lag_min,
-            compaction_dirty_percent,
-            kafka_compression,
-            timestamps,
-            durability,
-            read_level,
-        } = options;
-        Self {
-            partitions,
-            segment_bytes_max,
-            segment_age_max,
-            batch_bytes_max,
-            retention_age: age,
-            retention_bytes: bytes,
-            tombstone_age: match compaction {
-                Compaction::Off => None,
-                Compaction::ByKey(age) => Some(age),
-            },
-            compaction_lag_max,
-            compaction_lag_min,
-            compaction_dirty_percent,
-            kafka_compression,
-            timestamps,
-            durability,
-            read_level,
-        }
-    }
-}
-
-impl From<FlatOptions> for TopicOptions {
-    fn from(flat: FlatOptions) -> Self {
-        Self {
-            partitions: flat.partitions,
-            segment_bytes_max: flat.segment_bytes_max,
-            segment_age_max: flat.segment_age_max,
-            batch_bytes_max: flat.batch_bytes_max,
-            retention: Retention {
-                age: flat.retention_age,
-                bytes: flat.retention_bytes,
-            },
-            compaction: flat
-                .tombstone_age
-                .map_or(Compaction::Off, Compaction::ByKey),
-            compaction_lag_max: flat.compaction_lag_max,
-            compaction_lag_min: flat.compaction_lag_min,
-            compaction_dirty_percent: flat.compaction_dirty_percent,
-            kafka_compression: flat.kafka_compression,
-            timestamps: flat.timestamps,
-            durability: flat.durability,
-            read_level: flat.read_level,
-        }
-    }
-}
-
-/// A duration as a number of milliseconds.
-mod millis {
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-    use std::time::Duration;
-
-    pub(super) fn serialize<S: Serializer>(
-        age: &Option<Duration>,
-        to: S,
-    ) -> Result<S::Ok, S::Error> {
-        let millis = age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
-        millis.serialize(to)
-    }
-
-    pub(super) fn deserialize<'de, D>(from: D) -> Result<Option<Duration>, D::Error>
-    where
-        D: Deserializer<'de>,
-    {
-        Ok(Option::deserialize(from)?.map(Duration::from_millis))
-    }
+    Ok(options)
 }
 
 #[cfg(test)]
@@ -823,6 +646,22 @@ mod tests {
     use super::*;
     use crate::ErrorKind;
 
+    /// Brokers of different versions compare this text, so a new setting must not appear in it.
+    #[test]
+    fn the_text_of_a_default_topic_stays_the_same() {
+        let text = TopicDefinition::new(42, TopicOptions::new()).to_text();
+        assert!(text.ends_with("crc32 d9bee11a\n"), "{text}");
+    }
+
+    #[test]
+    fn each_row_has_its_names() {
+        for setting in TopicSetting::ALL {
+            let texts = [setting.name, setting.label, setting.meaning];
+            assert!(!texts.contains(&""), "{setting:?}");
+        }
+    }
+
+    /// This names all fields, so it fails if a new one has no row in the table.
     #[test]
     fn settings_come_back_from_their_text() {
         let age = Duration::from_secs(3600);
