@@ -89,6 +89,8 @@ pub(crate) enum Command {
         #[cfg_attr(feature = "cluster", serde(default, skip_serializing_if = "is_zero"))]
         markers_before: u64,
     },
+    /// Changes nothing in a data shard. When it is applied, so are all earlier commands.
+    Barrier,
     /// Creates a topic. `settings` is the content of its file.
     CreateTopic { name: Arc<str>, settings: String },
     /// Changes the settings of a topic, if they are what the caller has seen.

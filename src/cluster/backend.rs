@@ -11,7 +11,7 @@ use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::replicas::poisoned;
 use crate::cluster::types::{
     FIRST_SEQUENCE_LEVEL, PROCESSES_LEVEL, TOPIC_STEPS_LEVEL, TRANSACTION_START_LEVEL, USERS_LEVEL,
-    ensure_reached,
+    barrier, ensure_reached,
 };
 use crate::coordinator;
 use crate::record::{BatchProducer, SealedBatch};
@@ -244,14 +244,8 @@ impl Backend for Handle {
 
     fn barrier(&self) -> Result<()> {
         let node = node(&self.node)?;
-        // No topic has the id 0, so this command changes nothing.
-        let in_data_shard = |shard| (shard, Command::ForgetTopic { topic_id: 0 });
-        let barriers = node
-            .context
-            .metadata
-            .placement()
-            .data_shards()
-            .map(in_data_shard);
+        let placement = node.context.metadata.placement();
+        let barriers = (placement.data_shards()).map(|shard| (shard, barrier(placement.level)));
         let barriers = barriers.chain([(CATALOG, coordinator::Command::Barrier.into())]);
         let receipts: Vec<_> = barriers
             .map(|(shard, command)| {
@@ -426,6 +420,13 @@ impl Route for ShardRoute {
     fn wait_for_room(&self, timeout: Duration) -> Result<()> {
         let node = node(&self.node)?;
         node.context.proposals(self.shard).wait_for_room(timeout)
+    }
+
+    fn flush(&self) -> Receipt<()> {
+        Waiting::receipt(|done| {
+            let level = node(&self.node)?.context.metadata.placement().level;
+            self.submit(barrier(level), done)
+        })
     }
 
     fn delete_records(&self, before: u64) -> Receipt<()> {

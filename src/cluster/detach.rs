@@ -19,8 +19,8 @@ use crate::cluster::catch_up::read_records;
 use crate::cluster::metadata::Metadata;
 use crate::cluster::raft::state_machine::match_topics;
 use crate::cluster::replica_log::{PartitionKey, ReplicaLog};
-use crate::cluster::state::catalog::parse_settings;
 use crate::cluster::stored::{CatalogCopy, InShard, StoredReplica};
+use crate::cluster::types::parse_settings;
 use crate::coordinator::{
     Committed, CommittedOffset, Offsets, Status, TransactionState, Transactions,
 };

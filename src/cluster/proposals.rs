@@ -131,7 +131,7 @@ impl ProposalQueue {
                 "a command has {len} bytes: the limit is {COMMAND_BYTES_MAX}"
             );
         }
-        let needed = level_of(&command);
+        let needed = level_of(&command)?;
         if needed > 0 {
             ensure_reached(self.metadata.placement().level, needed)?;
         }

@@ -489,12 +489,13 @@ impl Shard {
     }
 
     /// Whether the state machine can apply a command, or refuse it with an error. The state machine
-    /// itself checks batches, settings, and all that depends on its state.
+    /// itself checks batches, and all that depends on its state.
     fn can_apply(&self, command: &Command, knows_topics: bool) -> bool {
         let (metadata, is_catalog) = (&self.context.metadata, self.number == CATALOG);
         // A topic may have been deleted since the command was submitted.
         let exists = |topic_id: &u128| knows_topics && metadata.name(*topic_id).is_some();
         match command {
+            Command::Barrier => !is_catalog,
             Command::ForgetTopic { topic_id } => !is_catalog && !exists(topic_id),
             Command::Append {
                 topic_id,
@@ -519,7 +520,11 @@ impl Shard {
                 let is_here = metadata.shard_of((*topic_id, *partition)) == Some(self.number);
                 !is_catalog && (is_here || !exists(topic_id))
             }
-            _ if !is_catalog || level_of(command) > metadata.placement().level => false,
+            _ if !is_catalog
+                || !level_of(command).is_ok_and(|it| it <= metadata.placement().level) =>
+            {
+                false
+            }
             Command::CreateTopic { name, .. } => {
                 check_name(name).is_ok() && **name != *OFFSETS_TOPIC
             }

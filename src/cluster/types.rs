@@ -8,6 +8,7 @@ use crate::broker::replication::Command;
 use crate::cluster::codec::{Mirror, malformed, mirror};
 use crate::cluster::command::Proposal;
 use crate::coordinator;
+use crate::storage::settings::{TopicDefinition, TopicSetting};
 use openraft::alias::{EntryOf, LeaderIdOf, LogIdOf, StoredMembershipOf, VoteOf};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, ConflictHint, TransferLeaderRequest,
@@ -21,10 +22,10 @@ use std::fmt;
 /// The highest level of a cluster that this version of annals supports.
 ///
 /// All replicas have to apply an entry in the same way. So a version that adds a command, a field
-/// of a command or a rule raises this number, and uses the addition only when the cluster has
-/// reached that level. The level of a cluster rises when all its brokers support a higher one, and
-/// never falls.
-pub(crate) const LEVEL: u32 = 5;
+/// of a command, a setting or a rule raises this number, and uses the addition only when the
+/// cluster has reached that level. The level of a cluster rises when all its brokers support a
+/// higher one, and never falls.
+pub(crate) const LEVEL: u32 = 6;
 
 /// From this level on, partitions drop the duplicates among the results of stream processes.
 pub(crate) const PROCESSES_LEVEL: u32 = 2;
@@ -45,10 +46,22 @@ pub(crate) const TOPIC_STEPS_LEVEL: u32 = 5;
 /// From this level on, the Kafka servers obey access control lists, and can forget the
 /// transactional ids of one user.
 pub(crate) const USERS_LEVEL: u32 = 5;
+/// From this level on, there is the command `Barrier`.
+const BARRIER_LEVEL: u32 = 6;
 
 /// The level from which all brokers know a command.
-pub(crate) fn level_of(command: &Command) -> u32 {
-    match command {
+///
+/// # Errors
+/// `Unsupported` if the command has settings that this version cannot read. Another version may
+/// accept them, so a replica must stop, and must not take this for the outcome of the command.
+pub(crate) fn level_of(command: &Command) -> Result<u32> {
+    Ok(match command {
+        Command::CreateTopic { settings, .. } | Command::AlterTopic { settings, .. } => {
+            let options = parse_settings(settings)?.options;
+            let used = TopicSetting::ALL.iter().filter(|it| it.is_set(&options));
+            used.map(|setting| setting.level).max().unwrap_or(0)
+        }
+        Command::Barrier => BARRIER_LEVEL,
         Command::AddShards { .. } | Command::StartShard { .. } | Command::SetRack { .. } => {
             GROWTH_LEVEL
         }
@@ -65,14 +78,22 @@ pub(crate) fn level_of(command: &Command) -> u32 {
         Command::Append { .. }
         | Command::DeleteRecords { .. }
         | Command::ForgetProducers { .. }
-        | Command::CreateTopic { .. }
-        | Command::AlterTopic { .. }
         | Command::DeleteTopic { .. }
         | Command::AgeGroups { .. }
         | Command::ForgetTopic { .. }
         | Command::Advertise { .. }
         | Command::Place { .. } => 0,
-    }
+    })
+}
+
+/// Parses the settings file of a topic, as a command or the catalog has it.
+pub(crate) fn parse_settings(settings: &str) -> Result<TopicDefinition> {
+    TopicDefinition::parse(settings.as_bytes()).map_err(|error| {
+        error!(
+            Unsupported,
+            "the settings of a topic cannot be read: {error}"
+        )
+    })
 }
 
 /// No match here has a wildcard, so a new command does not compile without a level.
@@ -137,6 +158,15 @@ pub(crate) fn ensure_level(cluster: u32, own: u32) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// The command that waits for all earlier ones of a data shard, in a cluster at this level.
+pub(crate) fn barrier(level: u32) -> Command {
+    match level {
+        BARRIER_LEVEL.. => Command::Barrier,
+        // Earlier brokers know this command. No topic has the id 0, so it changes nothing.
+        _ => Command::ForgetTopic { topic_id: 0 },
+    }
 }
 
 /// The random id that a cluster gets when it is founded.

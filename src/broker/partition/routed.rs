@@ -59,10 +59,7 @@ pub(crate) trait Route: Send + Sync {
     fn wait_for_room(&self, timeout: Duration) -> Result<()>;
 
     /// A receipt that is done after all batches that were sent before.
-    fn flush(&self) -> Receipt<()> {
-        // Deleting before offset 0 changes nothing.
-        self.delete_records(0)
-    }
+    fn flush(&self) -> Receipt<()>;
 
     /// Deletes the records before an offset, after all batches that were sent before.
     fn delete_records(&self, before: u64) -> Receipt<()>;

@@ -21,11 +21,12 @@ use crate::cluster::proposals::ProposalQueue;
 use crate::cluster::raft::hard_state::CheckpointFile;
 use crate::cluster::raft::log_store::Journal;
 use crate::cluster::replica_log::ReplicaLog;
-use crate::cluster::state::catalog::{TopicState, parse_settings};
+use crate::cluster::state::catalog::TopicState;
 use crate::cluster::state::shard::PartitionState;
 use crate::cluster::state::{Digest, Session, Snapshot, SnapshotMeta, State};
 use crate::cluster::types::{
     Entry, LogId, StoredMembers, TOPIC_STEPS_LEVEL, Types, ensure_level, level_of, on_disk,
+    parse_settings,
 };
 use crate::error::unless;
 use crate::record::{FRAME_LEN, place};
@@ -380,7 +381,7 @@ impl StateMachine {
         let resumed_at = outcomes.len().saturating_sub(1);
         for (at, command) in commands.iter().enumerate().skip(resumed_at) {
             // The version of annals that has only this level could not even decode the command.
-            ensure_level(level_of(command), self.level)?;
+            ensure_level(level_of(command)?, self.level)?;
             if at == outcomes.len() {
                 let (outcome, is_new) = inner.state.apply_once(command);
                 outcomes.push(outcome);
@@ -502,7 +503,10 @@ impl StateMachine {
             | Command::StartShard { .. }
             | Command::SetRack { .. }
             | Command::Advertise { .. } => metadata.publish_placement(state),
-            Command::ForgetTopic { .. } | Command::Group { .. } | Command::AgeGroups { .. } => {}
+            Command::Barrier
+            | Command::ForgetTopic { .. }
+            | Command::Group { .. }
+            | Command::AgeGroups { .. } => {}
         }
         Ok(())
     }

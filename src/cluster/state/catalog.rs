@@ -2,12 +2,12 @@
 
 use crate::broker::{Broker, too_many_topics};
 
+use crate::Result;
 use crate::cluster::balance::{REPLICATION_FACTOR, Racks, ReplicaSets};
-use crate::cluster::types::{BrokerInfo, Members, TRANSACTION_RULES_LEVEL};
+use crate::cluster::types::{BrokerInfo, Members, TRANSACTION_RULES_LEVEL, parse_settings};
 use crate::coordinator::{self, Coordinator, FactsOf, Millis, TopicFacts, TransactionRules};
 use crate::storage::settings::TopicDefinition;
 use crate::storage::shard_map::{INITIAL_SHARD_COUNT, SHARD_COUNT_MAX};
-use crate::{Error, Result};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
@@ -186,7 +186,7 @@ impl CatalogState {
         Ok(())
     }
 
-    /// Parses the settings file of a new or altered topic.
+    /// Parses the settings file of a new or altered topic. `level_of` has read it already.
     fn parse_topic(&self, settings: &str) -> Result<TopicDefinition> {
         let topic = parse_settings(settings)?;
         let (needed, present) = (topic.shards.shard_count(), shard_count(&self.placement));
@@ -336,10 +336,4 @@ impl CatalogState {
 pub(crate) fn shard_count(placement: &ReplicaSets) -> u32 {
     let last = placement.keys().next_back();
     last.map_or(0, |shard| *shard).max(INITIAL_SHARD_COUNT)
-}
-
-/// Parses the settings file of a topic.
-pub(crate) fn parse_settings(settings: &str) -> Result<TopicDefinition> {
-    let invalid = |error: Error| error!(InvalidInput, "the settings of the topic: {error}");
-    TopicDefinition::parse(settings.as_bytes()).map_err(invalid)
 }

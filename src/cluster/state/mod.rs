@@ -15,7 +15,7 @@ use crate::cluster::codec::{Mirror, Wire, mirror};
 use crate::cluster::command::{Outcome, Sender};
 use crate::cluster::state::catalog::CatalogState;
 use crate::cluster::state::shard::ShardState;
-use crate::cluster::types::{Entry, LeaderId, LogId, Members, StoredMembers, Types};
+use crate::cluster::types::{Entry, LeaderId, LogId, Members, StoredMembers, Types, level_of};
 use openraft::EntryPayload;
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
 use std::collections::BTreeMap;
@@ -145,6 +145,8 @@ impl State {
                 let (sender, commands) = proposal.read()?;
                 if self.admit(shard, &sender) {
                     for command in &commands {
+                        // Settings that cannot be read are an error, and no refusal.
+                        level_of(command)?;
                         if let (Ok(offsets), true) = self.apply_once(command) {
                             effect(command, offsets.start, self.epoch)?;
                         }
@@ -214,7 +216,9 @@ impl State {
                 settings,
             } => catalog.alter_topic(name, seen, settings)?,
             Command::DeleteTopic { name, topic_id } => catalog.delete_topic(name, *topic_id)?,
-            Command::PreparePartitions { .. } | Command::RemovePartitions { .. } => {}
+            Command::Barrier
+            | Command::PreparePartitions { .. }
+            | Command::RemovePartitions { .. } => {}
             Command::Group {
                 command,
                 leader_epoch,

@@ -43,6 +43,10 @@ impl Route for ToOthers {
         act.map_or(Ok(()), |act| act())
     }
 
+    fn flush(&self) -> Receipt<()> {
+        self.delete_records(0)
+    }
+
     fn delete_records(&self, _: u64) -> Receipt<()> {
         unreachable!("no test deletes records")
     }

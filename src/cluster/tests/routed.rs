@@ -61,6 +61,10 @@ impl Route for Leader {
         Err(error!(BufferFull, "the queue is full"))
     }
 
+    fn flush(&self) -> Receipt<()> {
+        self.delete_records(0)
+    }
+
     fn delete_records(&self, _: u64) -> Receipt<()> {
         Receipt::done(Ok(()))
     }

@@ -99,6 +99,7 @@ fn commands() -> Vec<Command> {
             partition: 2,
             before: 3,
         },
+        Command::Barrier,
         Command::ForgetTopic { topic_id: 1 },
         Command::PreparePartitions {
             name: "orders".into(),

@@ -26,7 +26,7 @@ impl Deployment {
         deployment
     }
 
-    fn old(count: u32) -> Self {
+    pub(super) fn old(count: u32) -> Self {
         Self {
             old: (1..=count).collect(),
             never_upgraded: (1..=count).collect(),

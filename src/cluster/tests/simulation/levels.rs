@@ -1,6 +1,7 @@
 //! Brokers of different versions: the level of a cluster rises, and then keeps earlier ones out.
 
 use super::*;
+use crate::storage::settings::TopicSetting;
 
 impl World {
     /// Starts a broker as a version that supports one more level.
@@ -60,5 +61,91 @@ fn the_level_rises_with_the_last_broker_and_never_falls() {
         world.assert_too_old(3, without_checkpoint).await;
         sleep(7000).await;
         assert_eq!(world.level().await, LEVEL + 1);
+    });
+}
+
+#[test]
+fn this_version_supports_the_level_of_each_setting() {
+    assert!(TopicSetting::ALL.iter().all(|it| it.level <= LEVEL));
+}
+
+#[test]
+fn a_rolling_upgrade_across_a_new_setting_keeps_all_replicas_equal() {
+    let plain = TopicOptions::new().partitions(PARTITIONS);
+    // The old brokers are one level below this setting.
+    let new = plain.compaction_lag_min(Duration::from_secs(60));
+    let commands = [
+        Command::CreateTopic {
+            name: "prices".into(),
+            settings: new.to_text(8),
+        },
+        Command::AlterTopic {
+            name: "orders".into(),
+            seen: plain.to_text(ORDERS),
+            settings: new.to_text(ORDERS),
+        },
+    ];
+    Runtime::with_seed(1).block_on(async {
+        let mut world = World::deploy_with_orders(Deployment::old(3)).await;
+        for number in 1..=3 {
+            world.deployment.upgrade(number);
+            world.restart(&[number], SimDisk::after_kill).await;
+            world.entered(number).await.unwrap();
+            sleep(7000).await;
+            let context = world.node(number).context.clone();
+            for command in &commands {
+                let result = context.submit(command.clone()).await;
+                if number == 3 {
+                    result.unwrap();
+                    continue;
+                }
+                assert_eq!(result.unwrap_err().kind(), ErrorKind::Unsupported);
+                // The leader refuses it too, if a broker sends it anyway.
+                let sent = world.propose(CATALOG, 1, std::slice::from_ref(command));
+                assert!(sent.await.is_none());
+            }
+            // Topics without the setting, and barriers, work at each step.
+            let other = create(&format!("plain-{number}"), 100 + u128::from(number));
+            context.submit(other).await.unwrap();
+            let orders = world.broker(number).topic("orders").unwrap();
+            orders.open_partition(0).unwrap().flush().await.unwrap();
+            world.assert_works().await;
+            compare_states(&world.servers.lock());
+        }
+        for number in 1..=3 {
+            for name in ["orders", "prices"] {
+                assert_eq!(world.broker(number).topic(name).unwrap().options(), new);
+            }
+        }
+    });
+}
+
+#[test]
+fn a_setting_that_a_replica_cannot_read_stops_it() {
+    let text = TopicOptions::new().to_text(8);
+    let (body, _) = text.rsplit_once("crc32").unwrap();
+    let body = body.replace(r#""partitions""#, r#""colour": "blue", "partitions""#);
+    let commands = [Command::CreateTopic {
+        name: "prices".into(),
+        settings: format!("{body}crc32 {:08x}\n", crc32fast::hash(body.as_bytes())),
+    }];
+    Runtime::with_seed(1).block_on(async {
+        let world = World::with_orders().await;
+        // A leader of this version keeps the command out of the journal.
+        assert!(world.propose(CATALOG, 1, &commands).await.is_none());
+        world.assert_works().await;
+
+        // A leader of a later version would accept it, and create the topic.
+        let leader = world.leader(CATALOG);
+        let sender = Sender {
+            node: leader.id,
+            session: 2,
+            sequence: 1,
+            catalog_len: 1,
+        };
+        let proposal = Proposal::new(sender, commands.iter());
+        assert!(leader.raft.client_write(proposal).await.is_err());
+        let failure = leader.machine.failure().unwrap();
+        assert_eq!(failure.kind(), ErrorKind::Unsupported, "{failure}");
     });
 }

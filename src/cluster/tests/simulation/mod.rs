@@ -1202,7 +1202,11 @@ fn append(topic_id: u128, partition: u32) -> Command {
 impl World {
     /// Three brokers, and a record in each partition of `orders`.
     async fn with_orders() -> Self {
-        let world = Self::new(3, STORM, 0).await;
+        Self::deploy_with_orders(Deployment::default()).await
+    }
+
+    async fn deploy_with_orders(deployment: Deployment) -> Self {
+        let world = Self::deploy(3, STORM, 0, deployment).await;
         // Afterwards, each broker leads a shard.
         sleep(12_000).await;
         world
