@@ -1,7 +1,7 @@
 //! The route `/cluster`, and the metrics of a cluster.
 
 use super::handler::{Parameters, Reply};
-use super::metrics::{Labels, encode_gauges};
+use super::metrics::{Labels, encode_family};
 use crate::Result;
 use crate::broker::Broker;
 use crate::cluster::{
@@ -208,7 +208,7 @@ fn encode_all<T>(
         let values = items
             .iter()
             .filter_map(|(labels, item)| Some((labels.clone(), value(item)?)));
-        encode_gauges(encoder, name, help, values)?;
+        encode_family(encoder, MetricType::Gauge, name, help, values)?;
     }
     Ok(())
 }

@@ -1,11 +1,10 @@
 //! The metrics of the Kafka servers of a broker.
 
-use super::metrics::{Labels, encode_gauges, to_buckets};
+use super::metrics::{encode_family, to_buckets};
 use crate::broker::Broker;
 use crate::kafka::server::{Figures, Stats};
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet};
-use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::MetricType::{Counter, Gauge, Histogram};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
 use std::fmt;
@@ -29,7 +28,7 @@ pub(super) fn encode_metrics(broker: &Broker, encoder: &mut DescriptorEncoder<'_
             figures.connections_max,
         ),
     ] {
-        let gauge = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        let gauge = encoder.encode_descriptor(name, help, None, Gauge)?;
         ConstGauge::new(value).encode(gauge)?;
     }
     let logins = [
@@ -37,40 +36,37 @@ pub(super) fn encode_metrics(broker: &Broker, encoder: &mut DescriptorEncoder<'_
         ("failure", figures.failed_logins),
     ];
     let logins = logins.map(|(result, count)| (vec![("result", result.to_owned())], count));
-    encode_counters(encoder, "annals_kafka_logins", "Attempts to log in", logins)?;
+    let help = "Attempts to log in";
+    encode_family(encoder, Counter, "annals_kafka_logins", help, logins)?;
 
     let label = |user: &Option<Arc<str>>| ("user", user.as_deref().unwrap_or_default().to_owned());
     let denials = figures.denials.iter();
     let denials = denials.map(|(user, count)| (vec![label(user)], *count));
     let help = "How often access was denied";
-    encode_counters(encoder, "annals_kafka_denials", help, denials)?;
+    encode_family(encoder, Counter, "annals_kafka_denials", help, denials)?;
     let refusals = (figures.limit_refusals.iter())
         .map(|((user, limit), count)| (vec![label(user), ("limit", (*limit).to_owned())], *count));
     let help = "How often a client was refused because of a limit";
-    encode_counters(encoder, "annals_kafka_limit_refusals", help, refusals)?;
+    let name = "annals_kafka_limit_refusals";
+    encode_family(encoder, Counter, name, help, refusals)?;
 
     let certificates = figures.certificates.iter();
     let certificates =
         certificates.map(|(address, it)| (vec![("listener", address.to_string())], it));
     let times = (certificates.clone()).map(|(labels, it)| (labels, it.time_left().as_secs()));
     let help = "The time until the certificate expires";
-    encode_gauges(
-        encoder,
-        "annals_kafka_certificate_valid_seconds",
-        help,
-        times,
-    )?;
+    let name = "annals_kafka_certificate_valid_seconds";
+    encode_family(encoder, Gauge, name, help, times)?;
     let due = certificates.map(|(labels, it)| (labels, it.is_due().into()));
     let help = "1 if the certificate should have been renewed";
-    encode_gauges(encoder, "annals_kafka_certificate_due", help, due)
+    encode_family(encoder, Gauge, "annals_kafka_certificate_due", help, due)
 }
 
 fn encode_requests(figures: &Figures, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let all = figures.requests.iter();
     let all = all.map(|(name, requests)| (vec![("api", (*name).to_owned())], requests));
     let (name, help) = ("annals_kafka_request_duration", "The times of requests");
-    let mut family =
-        encoder.encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Histogram)?;
+    let mut family = encoder.encode_descriptor(name, help, Some(&Unit::Seconds), Histogram)?;
     for (labels, requests) in all.clone() {
         let times = &requests.times;
         let (sum, buckets) = (times.sum.as_secs_f64(), to_buckets(times));
@@ -79,10 +75,11 @@ fn encode_requests(figures: &Figures, encoder: &mut DescriptorEncoder<'_>) -> fm
     }
     let received = all.clone().map(|(labels, it)| (labels, it.received_bytes));
     let help = "The bytes of requests";
-    encode_counters(encoder, "annals_kafka_received_bytes", help, received)?;
+    let name = "annals_kafka_received_bytes";
+    encode_family(encoder, Counter, name, help, received)?;
     let sent = all.clone().map(|(labels, it)| (labels, it.sent_bytes));
     let help = "The bytes of responses";
-    encode_counters(encoder, "annals_kafka_sent_bytes", help, sent)?;
+    encode_family(encoder, Counter, "annals_kafka_sent_bytes", help, sent)?;
     let errors = all.flat_map(|(labels, requests)| {
         requests.errors.iter().map(move |(code, count)| {
             let mut labels = labels.clone();
@@ -91,18 +88,5 @@ fn encode_requests(figures: &Figures, encoder: &mut DescriptorEncoder<'_>) -> fm
         })
     });
     let help = "The responses that had this error code of Kafka's protocol";
-    encode_counters(encoder, "annals_kafka_errors", help, errors)
-}
-
-fn encode_counters(
-    encoder: &mut DescriptorEncoder<'_>,
-    name: &str,
-    help: &str,
-    values: impl IntoIterator<Item = (Labels, u64)>,
-) -> fmt::Result {
-    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
-    for (labels, value) in values {
-        ConstCounter::new(value).encode(family.encode_family(&labels)?)?;
-    }
-    Ok(())
+    encode_family(encoder, Counter, "annals_kafka_errors", help, errors)
 }

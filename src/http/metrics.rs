@@ -13,8 +13,7 @@ use axum::response::{IntoResponse, Response};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet};
-use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::MetricType::{self, Counter, Gauge, Histogram};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::{Registry, Unit};
 use std::fmt;
@@ -190,13 +189,13 @@ impl Collector for Metrics {
             let values = partitions
                 .iter()
                 .filter_map(|it| Some((it.labels.clone(), value(it)?)));
-            encode_gauges(&mut encoder, name, help, values)?;
+            encode_family(&mut encoder, Gauge, name, help, values)?;
         }
         let help = "How many offsets the group is behind the end";
         let lags = self.lags(&groups.unwrap_or_default());
-        encode_gauges(&mut encoder, "annals_group_lag", help, lags)?;
+        encode_family(&mut encoder, Gauge, "annals_group_lag", help, lags)?;
         let help = "1 if the broker is open, and all shards of its cluster have a leader";
-        let ready = encoder.encode_descriptor("annals_ready", help, None, MetricType::Gauge)?;
+        let ready = encoder.encode_descriptor("annals_ready", help, None, Gauge)?;
         ConstGauge::new(u64::from(ensure_ready(&self.0).is_ok())).encode(ready)?;
         #[cfg(feature = "cluster")]
         super::cluster::encode_metrics(&self.0, &mut encoder)?;
@@ -222,7 +221,7 @@ fn encode_health(encoder: &mut DescriptorEncoder<'_>, health: &Health) -> fmt::R
             health.undeleted_files as u64,
         ),
     ] {
-        let gauge = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        let gauge = encoder.encode_descriptor(name, help, None, Gauge)?;
         ConstGauge::new(value).encode(gauge)?;
     }
 
@@ -232,15 +231,13 @@ fn encode_health(encoder: &mut DescriptorEncoder<'_>, health: &Health) -> fmt::R
         (labels(activity), failures.count() as u64)
     });
     let help = "In how many places the activity is failing now";
-    encode_gauges(encoder, "annals_failing", help, failing)?;
+    encode_family(encoder, Gauge, "annals_failing", help, failing)?;
 
     let help = "How often the activity has failed";
-    let mut errors = encoder.encode_descriptor("annals_errors", help, None, MetricType::Counter)?;
     // Zeros are included, because Prometheus misses the first increase of a new series.
-    for activity in Activity::ALL {
-        let count = health.error_counts.get(activity).copied().unwrap_or(0);
-        ConstCounter::new(count).encode(errors.encode_family(&labels(activity))?)?;
-    }
+    let count = |activity| health.error_counts.get(activity).copied().unwrap_or(0);
+    let errors = Activity::ALL.iter().map(|it| (labels(it), count(it)));
+    encode_family(encoder, Counter, "annals_errors", help, errors)?;
 
     if let Some(failure) = &health.last_error {
         encode_last_error(encoder, failure)?;
@@ -258,8 +255,7 @@ fn encode_last_error(encoder: &mut DescriptorEncoder<'_>, failure: &Failure) -> 
         labels.extend(partition_labels(&id.topic, id.partition));
     }
     let (name, help) = ("annals_last_error_timestamp", "When the last error was");
-    let mut gauge =
-        encoder.encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Gauge)?;
+    let mut gauge = encoder.encode_descriptor(name, help, Some(&Unit::Seconds), Gauge)?;
     let seconds = failure.time.as_millis() as f64 / 1000.0;
     ConstGauge::new(seconds).encode(gauge.encode_family(&labels)?)
 }
@@ -280,19 +276,25 @@ fn encode_syncs(encoder: &mut DescriptorEncoder<'_>, syncs: &SyncTimes) -> fmt::
     let buckets = to_buckets(syncs);
     let (name, help) = ("annals_sync_duration", "The times that syncs have taken");
     encoder
-        .encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Histogram)?
+        .encode_descriptor(name, help, Some(&Unit::Seconds), Histogram)?
         .encode_histogram::<NoLabelSet>(syncs.sum.as_secs_f64(), syncs.count, &buckets, None)
 }
 
-pub(super) fn encode_gauges(
+/// Encodes a family of gauges or of counters.
+pub(super) fn encode_family(
     encoder: &mut DescriptorEncoder<'_>,
+    kind: MetricType,
     name: &str,
     help: &str,
     values: impl IntoIterator<Item = (Labels, u64)>,
 ) -> fmt::Result {
-    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    let mut family = encoder.encode_descriptor(name, help, None, kind)?;
     for (labels, value) in values {
-        ConstGauge::new(value).encode(family.encode_family(&labels)?)?;
+        let mut metric = family.encode_family(&labels)?;
+        match kind {
+            Counter => metric.encode_counter::<NoLabelSet, _, u64>(&value, None)?,
+            _ => metric.encode_gauge(&value)?,
+        }
     }
     Ok(())
 }
