@@ -6,7 +6,7 @@ use crate::cluster::balance::REPLICATION_FACTOR;
 use crate::cluster::codec::Wire;
 use crate::cluster::context::Context;
 use crate::cluster::description::ShardDescription;
-use crate::cluster::message::{Greeting, Request};
+use crate::cluster::message::{Call, Greeting, Request};
 use crate::cluster::raft::hard_state::{HardState, HardStateFile};
 use crate::cluster::raft::state_machine::initial_state;
 use crate::cluster::shard::Shard;
@@ -71,9 +71,7 @@ impl Bootstrap {
     /// this broker. In that case the directory is an old backup, which lacks the votes and entries
     /// that this broker has acknowledged since.
     pub(crate) async fn refuse_wrong_directory(&self, starts: u64) -> Result<()> {
-        let responses = self
-            .call_peers::<u64>(|| Request::Starts(self.context.id))
-            .await;
+        let responses = self.call_peers(|| Request::starts(self.context.id)).await;
         // A single foreign peer proves nothing: it may have got the address of a broker that is
         // gone.
         let is_foreign = |response: &Result<u64>| {
@@ -111,7 +109,7 @@ impl Bootstrap {
     /// Returns when another broker confirms that this one was removed. The leader sends no entries
     /// to a removed broker, so its own catalog may never say so.
     pub(crate) async fn wait_for_removal(&self, statuses: &Statuses) {
-        let (rpc, request) = (&self.context.rpc, Request::Starts(self.context.id));
+        let (rpc, request) = (&self.context.rpc, Request::starts(self.context.id));
         loop {
             self.context.tick().await;
             if self.shards.catalog().is_member() && !statuses.is_unknown_to_leader() {
@@ -119,7 +117,7 @@ impl Bootstrap {
             }
             for address in self.shards.addresses() {
                 let timeout = self.context.request_timeout();
-                let starts = rpc.call::<u64>(&address, Lane::Control, &request, timeout);
+                let starts = rpc.call(&address, Lane::Control, &request, timeout);
                 if starts.await.is_ok_and(|starts| starts == u64::MAX) {
                     return;
                 }
@@ -148,7 +146,7 @@ impl Bootstrap {
     pub(crate) async fn join_catalog(&self) -> Result<()> {
         let (catalog, mut refused_since) = (self.shards.catalog(), None);
         while !catalog.is_member() {
-            let greetings = self.call_peers(|| Request::Greet).await;
+            let greetings = self.call_peers(Request::greet).await;
             let greetings: BTreeMap<_, Option<Greeting>> = greetings
                 .into_iter()
                 .map(|(address, greeting)| (address, greeting.ok()))
@@ -184,12 +182,12 @@ impl Bootstrap {
                         self.adopt_cluster(cluster).await?;
                         tracing::info!(broker, %cluster, address, "joining a cluster");
                     }
-                    let request = Request::Join(
+                    let request = Request::join(
                         CATALOG,
                         self.context.id,
                         self.context.options.member.clone(),
                     );
-                    let response: Result<Option<String>> = self
+                    let response = self
                         .context
                         .rpc
                         .call(
@@ -273,7 +271,7 @@ impl Bootstrap {
     /// Sends a request to all configured peers at once. A peer that times out has an error.
     async fn call_peers<A: Wire + Send + 'static>(
         &self,
-        request: impl Fn() -> Request,
+        request: impl Fn() -> Call<A>,
     ) -> BTreeMap<String, Result<A>> {
         let others = self
             .context

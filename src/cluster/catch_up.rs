@@ -153,7 +153,7 @@ impl CatchUp {
                     bail!(Unavailable, "the other broker has no more records");
                 }
                 let from = log_end.max(start);
-                let request = Request::Copy(key.0, key.1, from);
+                let request = Request::copy(key.0, key.1, from);
                 // A single batch can be much larger than `COPY_BYTES`, so the timeout has to grow.
                 let timeout = self
                     .context
@@ -162,7 +162,7 @@ impl CatchUp {
                 let copied = self
                     .context
                     .rpc
-                    .call::<CopiedRecords>(leader, Lane::Fetch, &request, timeout)
+                    .call(leader, Lane::Fetch, &request, timeout)
                     .await;
                 self.timeout_count.fetch_add(1, Ordering::Relaxed);
                 let copied = copied?;

@@ -99,7 +99,7 @@ impl Controller {
         let members = metrics.membership_config.membership();
         if leader != shard.id {
             let address = &shard.leader_address()?;
-            let request = Request::Join(shard.number, node, member);
+            let request = Request::join(shard.number, node, member);
             return self
                 .context
                 .rpc
@@ -312,8 +312,8 @@ impl Controller {
         if leader != self.context.id {
             let address = &catalog.leader_address().ok_or_else(again)?;
             let request = match self.context.metadata.placement().level {
-                GROWTH_LEVEL.. => Request::RemoveNode(number, node),
-                _ => Request::Remove(number),
+                GROWTH_LEVEL.. => Request::remove_node(number, node),
+                _ => Request::remove(number),
             };
             let Mirrored(response) = self
                 .context
@@ -464,10 +464,10 @@ impl Controller {
         };
         self.context
             .rpc
-            .call::<bool>(
+            .call(
                 &leader,
                 Lane::Control,
-                &Request::Leave(number, 0),
+                &Request::leave(number, 0),
                 2 * self.context.request_timeout(),
             )
             .await

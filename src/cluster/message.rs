@@ -3,8 +3,12 @@
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-use crate::cluster::codec::mirror;
+use crate::Result;
+use crate::cluster::codec::{Mirrored, Wire, mirror};
 use crate::cluster::command::Proposal;
+use crate::cluster::description::ClusterDescription;
+use crate::cluster::state::{Digest, Session};
+use crate::cluster::transport::Lane;
 use crate::sys::certificate::Validity;
 
 use crate::broker::partition::AtEnd;
@@ -14,63 +18,124 @@ use crate::record::AbortedTransaction;
 use crate::storage::log::{FetchLimits, Fetched, OffsetQuery, Offsets};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use std::collections::{BTreeMap, BTreeSet};
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Request {
-    /// A Raft message for a shard and the replica with this id. Another replica at the same address
-    /// must ignore it, because it has none of the old one's votes and entries.
-    Raft(u32, u64, Box<RaftRequest>),
-    /// A proposal for the leader of a shard. The response is the
-    /// [`Session`](crate::cluster::state::Session) with its outcomes, or `None` if the receiver
-    /// does not lead.
-    Propose(u32, Proposal),
-    /// Asks who the receiver is. The response is a [`Greeting`]. This is the only request that may
-    /// come from outside the cluster.
-    Greet,
-    /// Asks for the leader of a shard. The response is its address, or `None`.
-    Leader(u32),
-    /// Tells how the sender is. The response is the [`BrokerStatus`] of the receiver.
-    Status(Box<BrokerStatus>),
-    /// Asks to add a replica with this id to a shard. The response is the reason for a refusal, or
-    /// `None`. A new broker joins the catalog first.
-    Join(u32, u64, BrokerInfo),
-    /// Asks the leader of a shard to remove the replica with this id. The response says whether it
-    /// has done so.
-    Leave(u32, u64),
-    /// Moves the replica of a shard from one broker to another. The response is a
-    /// `Result<()>`.
-    Move(u32, u32, u32),
-    /// Goes on to remove the broker with this number from the cluster. The response is a
-    /// `Result<bool>`, with `false` while its replicas are being moved.
-    Remove(u32),
-    /// Like `Remove`, if the broker is still the node with this id. It needs level 3.
-    RemoveNode(u32, u64),
-    /// Adds shards until the cluster has this many. The response is a `Result<()>`.
-    Grow(u32),
-    /// The response is a [`ClusterDescription`](crate::cluster::description::ClusterDescription).
-    Describe,
-    /// Reads a partition from an offset on, by topic id and number. The response is
-    /// [`CopiedRecords`].
-    Copy(u128, u32, u64),
-    /// Asks how often the node with this id has started. The response is 0 for an unknown node, and
-    /// `u64::MAX` for one that was removed.
-    Starts(u64),
-    /// Asks the leader of a shard for a [`Digest`](crate::cluster::state::Digest) that covers all
-    /// entries committed so far.
-    Digest(u32),
-    /// A read for the leader of a partition. The response is a `Result` with a [`ReadResponse`], or
-    /// `None` if the receiver cannot answer.
-    Read(ReadRequest),
-    /// A read that the leader passes on, because its own replica is damaged. The response is as for
-    /// `Read`, but covers only what the receiver has applied.
-    ReadReplica(ReadRequest),
-    /// Asks for the number of a shard's leader, if there is one, and for the leader epoch.
-    Leadership(u32),
-    /// Asks a replica of a shard up to which offsets it has compacted these partitions. The response
-    /// has an offset for each. There is none from a replica that has not caught up.
-    Compacted(u32, Vec<(u128, u32)>),
+/// A request whose response has the type `R`.
+pub(crate) struct Call<R>(pub(crate) Request, PhantomData<fn() -> R>);
+
+/// Makes three things from each row: a variant of [`Request`], a function that returns it as a
+/// [`Call`], and a method of [`Handler`]. So the sender and the receiver agree on the response.
+///
+/// The last column is the function that chooses the lane of a response.
+macro_rules! requests {
+    ($($(#[$doc:meta])* $variant:ident = $name:ident $(($($field:ident: $type:ty),*))?
+        -> $response:ty, $lane:ident;)*) => {
+        #[derive(Debug, Serialize, Deserialize)]
+        pub(crate) enum Request {
+            /// A Raft message for a shard and the replica with this id. Another replica at the same
+            /// address must ignore it, because it has none of the old one's votes and entries.
+            Raft(u32, u64, Box<RaftRequest>),
+            $($(#[$doc])* $variant $(($($type),*))?,)*
+        }
+
+        /// Handles one request. With `None` there is no response, so the sender times out and
+        /// retries.
+        pub(crate) trait Handler {
+            fn respond(&self, lane: Lane, response: impl Wire);
+            /// The replica responds by itself, because each [`RaftRequest`] has its own response.
+            async fn raft(&self, shard: u32, replica: u64, request: RaftRequest);
+            $(async fn $name(&self $($(, $field: $type)*)?) -> Option<$response>;)*
+        }
+
+        impl Request {
+            pub(crate) fn raft<R>(shard: u32, replica: u64, request: RaftRequest) -> Call<R> {
+                Call(Self::Raft(shard, replica, Box::new(request)), PhantomData)
+            }
+
+            $(pub(crate) fn $name($($($field: $type),*)?) -> Call<$response> {
+                Call(Self::$variant $(($($field),*))?, PhantomData)
+            })*
+
+            /// Calls the handler's method for this request, and sends the response.
+            pub(crate) async fn dispatch(self, handler: impl Handler) {
+                match self {
+                    Self::Raft(shard, replica, it) => handler.raft(shard, replica, *it).await,
+                    $(Self::$variant $(($($field),*))? => {
+                        if let Some(response) = handler.$name($($($field),*)?).await {
+                            handler.respond($lane(&response), response);
+                        }
+                    })*
+                }
+            }
+        }
+    };
+}
+
+requests! {
+    /// A proposal for the leader of a shard. The response has its outcomes, or is `None` if the
+    /// receiver does not lead.
+    Propose = propose(shard: u32, proposal: Proposal) -> Option<Session>, control;
+    /// Asks who the receiver is. This is the only request that may come from outside the cluster.
+    Greet = greet -> Greeting, control;
+    /// Asks for the address of a shard's leader.
+    Leader = leader(shard: u32) -> Option<String>, control;
+    /// Asks the leader of a shard for its number and its epoch.
+    Leadership = leadership(shard: u32) -> LeaderAndEpoch, control;
+    /// Tells how the sender is, and asks how the receiver is.
+    Status = status(status: Box<BrokerStatus>) -> BrokerStatus, control;
+    /// Asks to add a replica to a shard. The response is the reason for a refusal, if any. A new
+    /// broker joins the catalog first.
+    Join = join(shard: u32, replica: u64, member: BrokerInfo) -> Option<String>, control;
+    /// Asks the leader of a shard to remove a replica. The response says whether it has done so.
+    Leave = leave(shard: u32, replica: u64) -> bool, control;
+    /// Moves the replica of a shard from one broker to another.
+    Move = move_replica(shard: u32, from: u32, to: u32) -> Mirrored<Result<()>>, control;
+    /// Goes on to remove a broker from the cluster. The response is `false` while its replicas are
+    /// being moved.
+    Remove = remove(broker: u32) -> Mirrored<Result<bool>>, control;
+    /// Like `Remove`, if the broker is still this node. It needs level 3.
+    RemoveNode = remove_node(broker: u32, node: u64) -> Mirrored<Result<bool>>, control;
+    /// Adds shards until the cluster has this many.
+    Grow = grow(count: u32) -> Mirrored<Result<()>>, control;
+    Describe = describe -> ClusterDescription, control;
+    /// Reads a partition from an offset on, for another replica.
+    Copy = copy(topic_id: u128, partition: u32, from: u64) -> CopiedRecords, fetch;
+    /// Asks how often a node has started. The response is 0 for an unknown node, and `u64::MAX` for
+    /// one that was removed.
+    Starts = starts(node: u64) -> u64, control;
+    /// Asks the leader of a shard for a digest that covers all entries committed so far.
+    Digest = digest(shard: u32) -> Option<Digest>, control;
+    /// A read for the leader of a partition.
+    Read = read(request: ReadRequest) -> ReadResult, fetch_if_records;
+    /// A read that the leader passes on, because its own replica is damaged. The response covers
+    /// only what the receiver has applied.
+    ReadReplica = read_replica(request: ReadRequest) -> ReadResult, fetch_if_records;
+    /// Asks a replica up to which offset it has compacted each of these partitions. A replica that
+    /// has not caught up does not respond.
+    Compacted = compacted(shard: u32, partitions: Vec<(u128, u32)>) -> Vec<u64>, control;
+}
+
+/// The number of the broker that leads a shard, if one does, and the leader epoch.
+pub(crate) type LeaderAndEpoch = (Option<u32>, u32);
+
+/// The response to a read. It has `None` if the receiver cannot answer.
+pub(crate) type ReadResult = Mirrored<Option<Result<ReadResponse>>>;
+
+fn control<R>(_: &R) -> Lane {
+    Lane::Control
+}
+
+fn fetch<R>(_: &R) -> Lane {
+    Lane::Fetch
+}
+
+fn fetch_if_records(response: &ReadResult) -> Lane {
+    match &response.0 {
+        Some(Ok(read)) if !read.batches.is_empty() => Lane::Fetch,
+        _ => Lane::Control,
+    }
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

@@ -96,10 +96,10 @@ pub use transport::{Inbox, Lane, Transport};
 
 use crate::broker::{Broker, BrokerOptions, Peers};
 use crate::cluster::backend::{NodeCell, node, run_on};
-use crate::cluster::codec::{Mirrored, Wire};
+use crate::cluster::codec::Wire;
 use crate::cluster::context::{JournalSizes, NodeOptions};
 use crate::cluster::controller::until_removed;
-use crate::cluster::message::{Greeting, Request};
+use crate::cluster::message::{Call, Request};
 use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::timing::{DEFAULT_ROUND_TRIP, Timing};
@@ -819,11 +819,11 @@ impl Remote {
     }
 
     /// Sends a request to the cluster that was at this address at the time of the first request.
-    async fn call<A: Wire>(&self, request: &Request) -> Result<A> {
+    async fn call<A: Wire>(&self, request: &Call<A>) -> Result<A> {
         let (rpc, to) = (&self.rpc, &self.address);
         if rpc.cluster().is_none() {
-            let greeting: Greeting = rpc
-                .call(to, Lane::Control, &Request::Greet, PROPOSAL_TIMEOUT)
+            let greeting = rpc
+                .call(to, Lane::Control, &Request::greet(), PROPOSAL_TIMEOUT)
                 .await?;
             let Some(cluster) = greeting.cluster else {
                 bail!(Unavailable, "the broker at {to} belongs to no cluster yet");
@@ -843,7 +843,7 @@ impl Remote {
     /// `Unavailable` if the broker does not respond or is in no cluster yet. `Conflict` if a broker
     /// of another cluster has taken over the address since the first call.
     pub fn describe(&self) -> Result<ClusterDescription> {
-        self.runtime.block_on(self.call(&Request::Describe))
+        self.runtime.block_on(self.call(&Request::describe()))
     }
 
     /// Moves the replica of a shard, as [`Cluster::move_replica`] does.
@@ -857,8 +857,8 @@ impl Remote {
     /// # Errors
     /// As for [`Cluster::move_replica`].
     pub fn move_replica(&self, shard: u32, from: u32, to: u32) -> Result<()> {
-        let request = Request::Move(shard, from, to);
-        self.runtime.block_on(self.call::<Mirrored<_>>(&request))?.0
+        let request = Request::move_replica(shard, from, to);
+        self.runtime.block_on(self.call(&request))?.0
     }
 
     /// Adds shards, as [`Cluster::grow_shards`] does.
@@ -872,8 +872,8 @@ impl Remote {
     pub fn grow_shards(&self, count: u32) -> Result<()> {
         // An earlier version would refuse the request without saying why.
         ensure_reached(self.describe()?.level, GROWTH_LEVEL)?;
-        let request = Request::Grow(count);
-        self.runtime.block_on(self.call::<Mirrored<_>>(&request))?.0
+        let request = Request::grow(count);
+        self.runtime.block_on(self.call(&request))?.0
     }
 
     /// Removes a broker from the cluster, as [`Cluster::remove`] does.
@@ -892,8 +892,8 @@ impl Remote {
             .brokers
             .iter()
             .any(|it| it.number == number);
-        let request = &Request::Remove(number);
-        let try_remove = || async { self.call::<Mirrored<_>>(request).await?.0 };
+        let request = &Request::remove(number);
+        let try_remove = || async { self.call(request).await?.0 };
         self.runtime.block_on(until_removed(was_member, try_remove))
     }
 }

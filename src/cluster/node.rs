@@ -4,11 +4,16 @@ use crate::broker::replication::CATALOG;
 use crate::broker::{Broker, CATALOG_COPY, CLUSTER_DIRECTORY};
 use crate::cluster::bootstrap::{Bootstrap, stored_catalog};
 use crate::cluster::catch_up::read_records;
-use crate::cluster::codec::Mirrored;
+use crate::cluster::codec::{Mirrored, Wire};
+use crate::cluster::command::Proposal;
 use crate::cluster::context::{Context, NodeOptions};
 use crate::cluster::controller::Controller;
+use crate::cluster::description::ClusterDescription;
 use crate::cluster::disk_limit::enforce_disk_limit;
-use crate::cluster::message::{ReadResponse, Request};
+use crate::cluster::message::{
+    BrokerStatus, CopiedRecords, Greeting, Handler, LeaderAndEpoch, RaftRequest, ReadRequest,
+    ReadResult,
+};
 use crate::cluster::raft::hard_state::HardStateFile;
 use crate::cluster::reads::Reads;
 use crate::cluster::repair::Repairs;
@@ -17,11 +22,11 @@ use crate::cluster::router::Router;
 use crate::cluster::rpc::Incoming;
 use crate::cluster::shard::Shard;
 use crate::cluster::shards::Shards;
-use crate::cluster::state::State;
+use crate::cluster::state::{Digest, Session, State};
 use crate::cluster::status::Statuses;
 use crate::cluster::tombstones::compacted_offsets;
 use crate::cluster::transport::Lane;
-use crate::cluster::types::{GROWTH_LEVEL, Types, on_disk};
+use crate::cluster::types::{BrokerInfo, GROWTH_LEVEL, Types, on_disk};
 use crate::coordinator::{Command, Host};
 use crate::storage::shard_map::SHARD_COUNT_MAX;
 use crate::{Error, ErrorKind, Result};
@@ -394,168 +399,139 @@ impl Node {
         loop {
             let (incoming, request) = self.context.rpc.next_request().await;
             // Each request gets a task, because some take long: a vote has to reach the disk.
-            Types::spawn(self.clone().handle(incoming, request));
+            let node = self.clone();
+            Types::spawn(request.dispatch(Exchange { node, incoming }));
+        }
+    }
+}
+
+/// A request of another broker, while this node handles it.
+struct Exchange {
+    node: Arc<Node>,
+    incoming: Incoming,
+}
+
+impl Handler for Exchange {
+    fn respond(&self, lane: Lane, response: impl Wire) {
+        let rpc = &self.node.context.rpc;
+        rpc.respond(&self.incoming, lane, Some(response));
+    }
+
+    async fn raft(&self, number: u32, replica: u64, request: RaftRequest) {
+        let shards = &self.node.shards;
+        // Ignore senders that have left the cluster. A removed broker may not know it, and would go
+        // on leading.
+        if let Some(shard) = shards.get(number)
+            && shard.id == replica
+            && !shard.is_silent.load(Ordering::Acquire)
+            && (number == CATALOG || shards.addresses().contains(&self.incoming.from))
+        {
+            shard.handle(&self.incoming, request).await;
         }
     }
 
-    fn respond_to_read(&self, incoming: &Incoming, response: Option<Result<ReadResponse>>) {
-        let has_records = matches!(&response, Some(Ok(read)) if !read.batches.is_empty());
-        let lane = if has_records {
-            Lane::Fetch
-        } else {
-            Lane::Control
+    async fn propose(&self, shard: u32, proposal: Proposal) -> Option<Option<Session>> {
+        Some(self.node.shards.get(shard)?.propose(proposal).await)
+    }
+
+    async fn greet(&self) -> Option<Greeting> {
+        let greeting = self.node.bootstrap.greeting().await;
+        // After a failure, this broker cannot add anyone. Without a response, the new broker turns
+        // to the other peers.
+        self.node.shards.catalog().ensure_running().ok()?;
+        Some(greeting)
+    }
+
+    async fn leader(&self, shard: u32) -> Option<Option<String>> {
+        let shard = self.node.shards.get(shard);
+        Some(shard.and_then(|shard| shard.leader_address()))
+    }
+
+    async fn leadership(&self, shard: u32) -> Option<LeaderAndEpoch> {
+        let is_leader = self.node.shards.get(shard)?.raft.is_leader();
+        is_leader.then(|| self.node.router.leadership(shard))
+    }
+
+    async fn status(&self, status: Box<BrokerStatus>) -> Option<BrokerStatus> {
+        Some(self.node.statuses.respond(*status))
+    }
+
+    async fn join(&self, shard: u32, replica: u64, member: BrokerInfo) -> Option<Option<String>> {
+        let (controller, shard) = (&self.node.controller, self.node.shards.get(shard)?);
+        controller.handle_join(&shard, replica, member).await
+    }
+
+    async fn leave(&self, shard: u32, replica: u64) -> Option<bool> {
+        let shard = self.node.shards.get(shard)?;
+        shard.remove_learner(replica).await.ok()
+    }
+
+    async fn move_replica(&self, shard: u32, from: u32, to: u32) -> Option<Mirrored<Result<()>>> {
+        let result = self.node.controller.move_replica(shard, from, to).await;
+        Some(Mirrored(result))
+    }
+
+    async fn remove(&self, broker: u32) -> Option<Mirrored<Result<bool>>> {
+        Some(Mirrored(self.node.controller.try_remove(broker).await))
+    }
+
+    async fn remove_node(&self, broker: u32, node: u64) -> Option<Mirrored<Result<bool>>> {
+        let result = self.node.controller.try_remove_node(broker, node).await;
+        Some(Mirrored(result))
+    }
+
+    async fn grow(&self, count: u32) -> Option<Mirrored<Result<()>>> {
+        Some(Mirrored(self.node.controller.grow(count).await))
+    }
+
+    async fn describe(&self) -> Option<ClusterDescription> {
+        Some(self.node.statuses.describe().await)
+    }
+
+    async fn copy(&self, topic_id: u128, partition: u32, from: u64) -> Option<CopiedRecords> {
+        let (context, key) = (&self.node.context, (topic_id, partition));
+        let (metadata, broker) = (context.metadata.clone(), context.broker.clone());
+        let read =
+            move || metadata.with_partition(&broker.upgrade()?, key, |log| read_records(log, from));
+        let copied = on_disk(read).await;
+        if let Err(error) = &copied
+            && error.kind() == ErrorKind::Corrupt
+        {
+            // The other broker asks again, and gets the records after the repair.
+            context.damage.note(key, error);
+        }
+        let result = copied.as_ref().map(drop).map_err(Error::clone);
+        let shard = context.metadata.shard_of(key).unwrap_or(CATALOG);
+        (context.tasks).report(shard, "read for another replica", result);
+        copied.ok().flatten()
+    }
+
+    async fn starts(&self, node: u64) -> Option<u64> {
+        let starts = move |state: &State| {
+            if state.catalog.removed.contains(&node) {
+                return u64::MAX;
+            }
+            state.sessions.get(&node).map_or(0, |last| last.number)
         };
-        self.context
-            .rpc
-            .respond(incoming, lane, Some(Mirrored(response)));
+        Some(self.node.shards.catalog().machine.with_state(starts).await)
     }
 
-    /// Handles a request. If there is no response, the sender times out and retries.
-    async fn handle(self: Arc<Self>, incoming: Incoming, request: Request) {
-        let rpc = &self.context.rpc;
-        match request {
-            Request::Raft(number, node, request) => {
-                let shard = self
-                    .shards
-                    .get(number)
-                    .filter(|shard| shard.id == node && !shard.is_silent.load(Ordering::Acquire));
-                // Ignore senders that have left the cluster. A removed broker may not know it, and
-                // would go on leading.
-                if let Some(shard) = shard.filter(|_| {
-                    number == CATALOG || self.shards.addresses().contains(&incoming.from)
-                }) {
-                    shard.handle(&incoming, *request).await;
-                }
-            }
-            Request::Propose(number, proposal) => {
-                let Some(shard) = self.shards.get(number) else {
-                    return;
-                };
-                let response = shard.propose(proposal).await;
-                rpc.respond(&incoming, Lane::Control, Some(response));
-            }
-            Request::Leader(number) => {
-                let shard = self.shards.get(number);
-                let leader = shard.and_then(|shard| shard.leader_address());
-                rpc.respond(&incoming, Lane::Control, Some(leader));
-            }
-            Request::Leadership(number) => {
-                let leads = self
-                    .shards
-                    .get(number)
-                    .is_some_and(|shard| shard.raft.is_leader());
-                rpc.respond(
-                    &incoming,
-                    Lane::Control,
-                    leads.then(|| self.router.leadership(number)),
-                );
-            }
-            Request::Read(request) => {
-                self.respond_to_read(&incoming, self.reads.answer(request).await);
-            }
-            Request::Compacted(number, keys) => {
-                if self.shards.has_replica(number) {
-                    let response = compacted_offsets(&self.context, keys).await;
-                    rpc.respond(&incoming, Lane::Control, response.ok());
-                }
-            }
-            Request::ReadReplica(request) => {
-                self.respond_to_read(&incoming, self.reads.answer_from_replica(request).await);
-            }
-            Request::Status(status) => {
-                rpc.respond(
-                    &incoming,
-                    Lane::Control,
-                    Some(self.statuses.respond(*status)),
-                );
-            }
-            Request::Digest(number) => {
-                let Some(shard) = self.shards.get(number) else {
-                    return;
-                };
-                rpc.respond(&incoming, Lane::Control, Some(shard.leader_digest().await));
-            }
-            Request::Leave(number, node) => {
-                let Some(shard) = self.shards.get(number) else {
-                    return;
-                };
-                let response = shard.remove_learner(node).await.ok();
-                rpc.respond(&incoming, Lane::Control, response);
-            }
-            Request::Move(shard, source, target) => {
-                let response = self.controller.move_replica(shard, source, target).await;
-                rpc.respond(&incoming, Lane::Control, Some(Mirrored(response)));
-            }
-            Request::Grow(count) => {
-                let response = self.controller.grow(count).await;
-                rpc.respond(&incoming, Lane::Control, Some(Mirrored(response)));
-            }
-            Request::Describe => {
-                let response = self.statuses.describe().await;
-                rpc.respond(&incoming, Lane::Control, Some(response));
-            }
-            Request::Greet => {
-                let greeting = self.bootstrap.greeting().await;
-                // After a failure, this broker cannot add anyone. Without a response, the new
-                // broker turns to the other peers.
-                let response = self
-                    .shards
-                    .catalog()
-                    .ensure_running()
-                    .ok()
-                    .map(|()| greeting);
-                rpc.respond(&incoming, Lane::Control, response);
-            }
-            Request::Starts(node) => {
-                let starts = move |state: &State| {
-                    let is_removed = state.catalog.removed.contains(&node);
-                    if is_removed {
-                        u64::MAX
-                    } else {
-                        state.sessions.get(&node).map_or(0, |last| last.number)
-                    }
-                };
-                let response = self.shards.catalog().machine.with_state(starts).await;
-                rpc.respond(&incoming, Lane::Control, Some(response));
-            }
-            Request::Join(number, node, member) => {
-                let Some(shard) = self.shards.get(number) else {
-                    return;
-                };
-                let response = self.controller.handle_join(&shard, node, member).await;
-                rpc.respond(&incoming, Lane::Control, response);
-            }
-            Request::RemoveNode(number, node) => {
-                let response = self.controller.try_remove_node(number, node).await;
-                rpc.respond(&incoming, Lane::Control, Some(Mirrored(response)));
-            }
-            Request::Remove(number) => {
-                let response = self.controller.try_remove(number).await;
-                rpc.respond(&incoming, Lane::Control, Some(Mirrored(response)));
-            }
-            Request::Copy(topic_id, partition, from) => {
-                let (metadata, broker) =
-                    (self.context.metadata.clone(), self.context.broker.clone());
-                let read = move || {
-                    metadata.with_partition(&broker.upgrade()?, (topic_id, partition), |log| {
-                        read_records(log, from)
-                    })
-                };
-                let copied = on_disk(read).await;
-                if let Err(error) = &copied
-                    && error.kind() == ErrorKind::Corrupt
-                {
-                    // The other broker asks again, and gets the records after the repair.
-                    self.context.damage.note((topic_id, partition), error);
-                }
-                let result = copied.as_ref().map(drop).map_err(Error::clone);
-                let shard = self.context.metadata.shard_of((topic_id, partition));
-                let shard = shard.unwrap_or(CATALOG);
-                self.context
-                    .tasks
-                    .report(shard, "read for another replica", result);
-                rpc.respond(&incoming, Lane::Fetch, copied.ok().flatten());
-            }
+    async fn digest(&self, shard: u32) -> Option<Option<Digest>> {
+        Some(self.node.shards.get(shard)?.leader_digest().await)
+    }
+
+    async fn read(&self, request: ReadRequest) -> Option<ReadResult> {
+        Some(Mirrored(self.node.reads.answer(request).await))
+    }
+
+    async fn read_replica(&self, request: ReadRequest) -> Option<ReadResult> {
+        Some(Mirrored(self.node.reads.answer_from_replica(request).await))
+    }
+
+    async fn compacted(&self, shard: u32, partitions: Vec<(u128, u32)>) -> Option<Vec<u64>> {
+        if !self.node.shards.has_replica(shard) {
+            return None;
         }
+        compacted_offsets(&self.node.context, partitions).await.ok()
     }
 }

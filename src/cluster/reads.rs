@@ -201,7 +201,7 @@ impl Reads {
             }
         };
         let leader = self.router.leader_of(shard).await?;
-        let request = Request::Read(request);
+        let request = Request::read(request);
         let response = self
             .context
             .rpc
@@ -264,16 +264,14 @@ impl Reads {
         let (machine, key) = (shard.machine.clone(), (request.topic_id, request.partition));
         let end = on_disk(move || machine.offsets_of(key).end).await;
         let timeout = self.context.timing().timeout_for(FETCH_BYTES_MAX);
-        let (request, mut result) = (Request::ReadReplica(request), Some(Err(damage)));
+        let (request, mut result) = (Request::read_replica(request), Some(Err(damage)));
         for address in self.statuses.verified_replicas(shard.number) {
             let response = self
                 .context
                 .rpc
                 .call(&address, Lane::Control, &request, timeout);
             match response.await.ok().and_then(|Mirrored(result)| result) {
-                Some(Ok::<ReadResponse, Error>(read))
-                    if !read.batches.is_empty() || read.offsets.log_end >= end =>
-                {
+                Some(Ok(read)) if !read.batches.is_empty() || read.offsets.log_end >= end => {
                     return Some(Ok(read));
                 }
                 Some(Err(error)) if error.kind() == ErrorKind::Corrupt => {}

@@ -242,7 +242,7 @@ impl Repairs {
 
     /// Fetches batches from the first other replica that has the one at `from`.
     async fn fetch(&self, target: &Target, from: u64, doublings: u32) -> Result<CopiedRecords> {
-        let request = Request::Copy(target.topic.id(), target.partition, from);
+        let request = Request::copy(target.topic.id(), target.partition, from);
         let timeout = self.context.timing().timeout_for(COPY_BYTES << doublings);
         for address in self.statuses.verified_replicas(target.shard.number) {
             let response = self
@@ -250,7 +250,7 @@ impl Repairs {
                 .rpc
                 .call(&address, Lane::Fetch, &request, timeout);
             // A replica that is damaged at the same offset does not respond.
-            if let Ok::<CopiedRecords, _>(records) = response.await
+            if let Ok(records) = response.await
                 && records.log_start <= from
                 && !records.batches.is_empty()
             {

@@ -257,7 +257,7 @@ impl Replicas {
                 let Some(leader) = self.router.leader_of(number).await else {
                     continue;
                 };
-                let (rpc, request) = (&self.context.rpc, Request::Leave(number, replica));
+                let (rpc, request) = (&self.context.rpc, Request::leave(number, replica));
                 let timeout = 2 * self.context.request_timeout();
                 let response = rpc.call(&leader, Lane::Control, &request, timeout);
                 if !response.await.unwrap_or(false) {
@@ -273,7 +273,7 @@ impl Replicas {
         let Some(leader) = self.router.leader_of(shard.number).await else {
             return false;
         };
-        let request = Request::Leave(shard.number, shard.id);
+        let request = Request::leave(shard.number, shard.id);
         // While the leader's consent is in flight, the replica may be added again and get a vote.
         // That cannot happen while it is silent, so only the second consent counts. The first one
         // shows that the shard works without this replica.
@@ -364,11 +364,11 @@ impl Replicas {
                 && let Some(leader) = self.router.leader_of(shard.number).await
             {
                 let request =
-                    Request::Join(shard.number, shard.id, self.context.options.member.clone());
+                    Request::join(shard.number, shard.id, self.context.options.member.clone());
                 if self
                     .context
                     .rpc
-                    .call::<Option<String>>(
+                    .call(
                         &leader,
                         Lane::Control,
                         &request,
@@ -456,7 +456,7 @@ impl Replicas {
         let digest = if shard.raft.is_leader() {
             shard.leader_digest().await
         } else if let Some(leader) = self.router.leader_of(number).await {
-            let request = Request::Digest(number);
+            let request = Request::digest(number);
             let response = self.context.rpc.call(
                 &leader,
                 Lane::Control,

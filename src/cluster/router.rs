@@ -5,7 +5,7 @@ use crate::broker::replication::CATALOG;
 use crate::broker::{Leaders, Leadership};
 use crate::cluster::command::Proposal;
 use crate::cluster::context::Context;
-use crate::cluster::message::Request;
+use crate::cluster::message::{LeaderAndEpoch, Request};
 use crate::cluster::shard::Shard;
 use crate::cluster::shards::Shards;
 use crate::cluster::state::Session;
@@ -19,9 +19,6 @@ use std::sync::Arc;
 
 /// A broker without a replica of a shard asks for its leader after this many ticks.
 const LEADERSHIP_TICKS: u32 = 5;
-
-/// The number of the broker that leads a shard, if one does, and the leader epoch.
-pub(crate) type LeaderAndEpoch = (Option<u32>, u32);
 
 /// Finds the leaders of shards, and sends proposals to them.
 pub(crate) struct Router {
@@ -79,7 +76,7 @@ impl Router {
             return shard.propose(proposal.clone()).await;
         }
         let leader = self.leader_of(number).await?;
-        let request = Request::Propose(number, proposal.clone());
+        let request = Request::propose(number, proposal.clone());
         let response = self.context.rpc.call(
             &leader,
             Lane::Records,
@@ -130,11 +127,11 @@ impl Router {
     /// Asks one broker after the other for the leader of a shard, until one knows it.
     async fn find_leader(&self, number: u32, addresses: Vec<String>) -> Option<String> {
         for address in addresses {
-            let request = Request::Leader(number);
+            let request = Request::leader(number);
             let response = self
                 .context
                 .rpc
-                .call::<Option<String>>(
+                .call(
                     &address,
                     Lane::Control,
                     &request,
@@ -169,10 +166,10 @@ impl Router {
         let Some(leader) = self.find_leader(shard.number, addresses).await else {
             return Ok(());
         };
-        let request = Request::Join(shard.number, shard.id, self.context.options.member.clone());
+        let request = Request::join(shard.number, shard.id, self.context.options.member.clone());
         self.context
             .rpc
-            .call::<Option<String>>(
+            .call(
                 &leader,
                 Lane::Control,
                 &request,
@@ -267,7 +264,7 @@ impl Router {
     }
 
     async fn ask_for_leadership(&self, number: u32) -> Option<LeaderAndEpoch> {
-        let (address, request) = (self.leader_of(number).await?, Request::Leadership(number));
+        let (address, request) = (self.leader_of(number).await?, Request::leadership(number));
         let response = self.context.rpc.call(
             &address,
             Lane::Control,

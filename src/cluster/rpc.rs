@@ -10,7 +10,7 @@
 use crate::Result;
 use crate::cluster::codec::{Wire, decode, encode};
 use crate::cluster::events::{Peers, Strangers};
-use crate::cluster::message::Request;
+use crate::cluster::message::{Call, Request};
 use crate::cluster::timing::Timing;
 use crate::cluster::transport::{Inbox, Lane, Transport};
 use crate::cluster::types::{ClusterId, Types};
@@ -219,19 +219,19 @@ impl Rpc {
         &self,
         to: &str,
         lane: Lane,
-        request: &Request,
+        call: &Call<A>,
         timeout: Duration,
     ) -> Result<A> {
         let header = Header {
             kind: Kind::Request,
             number: self.next_number.fetch_add(1, Ordering::Relaxed),
-            cluster: match request {
+            cluster: match call.0 {
                 Request::Greet => None,
                 _ => self.cluster(),
             },
         };
         let (response, receiver) = Types::oneshot();
-        let frame = header.to_frame(request);
+        let frame = header.to_frame(&call.0);
         // Allow for the requests ahead of this one. Otherwise retries could fill a slow link for
         // ever.
         let ahead = self

@@ -147,7 +147,7 @@ impl Statuses {
 
     /// Sends the status of this broker to another one, which responds with its own.
     async fn exchange(self: Arc<Self>, address: String, own: BrokerStatus, timeout: Duration) {
-        let (request, start) = (Request::Status(Box::new(own)), Types::now());
+        let (request, start) = (Request::status(Box::new(own)), Types::now());
         let rpc = &self.context.rpc;
         // If there is no response, `Rpc` reports that.
         if let Ok(status) = rpc.call(&address, Lane::Control, &request, timeout).await {

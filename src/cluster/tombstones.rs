@@ -50,7 +50,7 @@ pub(crate) async fn purge_tombstones(context: &Arc<Context>, shard: &Shard) -> R
         return Ok(());
     }
     let keys = candidates.iter().map(|it| it.key).collect();
-    let (request, metrics) = (Request::Compacted(number, keys), shard.metrics());
+    let (request, metrics) = (Request::compacted(number, keys), shard.metrics());
     let others = metrics.membership_config.nodes();
     for (node, member) in others.filter(|(node, _)| **node != shard.id) {
         let response = async {
@@ -59,7 +59,7 @@ pub(crate) async fn purge_tombstones(context: &Arc<Context>, shard: &Shard) -> R
             }
             let (rpc, timeout) = (&context.rpc, context.request_timeout());
             let address = context.addresses.of(*node, member);
-            let call = rpc.call::<Vec<u64>>(&address, Lane::Control, &request, timeout);
+            let call = rpc.call(&address, Lane::Control, &request, timeout);
             call.await.ok().filter(|it| it.len() == candidates.len())
         };
         // A replica that does not respond is reported elsewhere.

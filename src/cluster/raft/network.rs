@@ -2,7 +2,7 @@
 
 use crate::cluster::addresses::AddressBook;
 use crate::cluster::codec::{Mirrored, Wire};
-use crate::cluster::message::{InstallResponse, RaftRequest, Request, SnapshotChunk};
+use crate::cluster::message::{Call, InstallResponse, RaftRequest, Request, SnapshotChunk};
 use crate::cluster::rpc::Rpc;
 use crate::cluster::state::{Snapshot, State};
 use crate::cluster::transport::Lane;
@@ -131,8 +131,8 @@ impl Connection {
         }
     }
 
-    fn request(&self, request: RaftRequest) -> Request {
-        Request::Raft(self.shard, self.node, Box::new(request))
+    fn request<R>(&self, request: RaftRequest) -> Call<R> {
+        Request::raft(self.shard, self.node, request)
     }
 }
 
@@ -210,10 +210,10 @@ impl RaftNetworkV2<Types> for Connection {
         request: TransferLeaderRequest<Types>,
         _: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        let request = self.request(RaftRequest::Transfer(request));
+        let request = self.request::<bool>(RaftRequest::Transfer(request));
         // If the other node does not take over, there is an election.
         self.rpc
-            .call::<bool>(
+            .call(
                 &self.address(),
                 Lane::Control,
                 &request,

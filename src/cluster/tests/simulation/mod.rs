@@ -1264,7 +1264,7 @@ impl World {
         );
         let (leader, request) = (
             copy.leader_address().unwrap(),
-            Request::Propose(shard, proposal),
+            Request::propose(shard, proposal),
         );
         let response = node
             .context
@@ -2027,7 +2027,7 @@ fn a_replaced_broker_joins_no_shard_again() {
     Runtime::with_seed(1).block_on(async {
         let world = World::with_orders().await;
         // It has another disk and another address than the broker 3 of the catalog.
-        let request = Request::Join(
+        let request = Request::join(
             2,
             42,
             BrokerInfo {
@@ -2041,7 +2041,7 @@ fn a_replaced_broker_joins_no_shard_again() {
             .node(1)
             .context
             .rpc
-            .call::<Option<String>>("2", Lane::Control, &request, Duration::from_secs(1))
+            .call("2", Lane::Control, &request, Duration::from_secs(1))
             .await;
         sleep(1000).await;
         assert_eq!(

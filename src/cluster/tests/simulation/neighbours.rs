@@ -78,7 +78,7 @@ async fn propose_records(from: &Node, to: u32, topic_id: u128) -> Result<Option<
         sequence: 1,
         catalog_len: 0,
     };
-    let request = Request::Propose(2, Proposal::new(sender, [append(topic_id, 0)].iter()));
+    let request = Request::propose(2, Proposal::new(sender, [append(topic_id, 0)].iter()));
     let timeout = Duration::from_millis(500);
     from.context
         .rpc
@@ -157,7 +157,8 @@ fn a_response_from_another_cluster_is_not_believed() {
         };
         transport.start(Inbox::new(respond)).unwrap();
         let (rpc, timeout) = (world.node(1).context.rpc.clone(), Duration::from_secs(1));
-        let response = rpc.call::<bool>("liar", Lane::Control, &Request::Leave(1, 0), timeout);
+        let request = Request::leave(1, 0);
+        let response = rpc.call("liar", Lane::Control, &request, timeout);
         let error = response.await.unwrap_err();
         assert_says(&error, ErrorKind::Conflict, "another cluster");
     });
