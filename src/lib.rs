@@ -128,9 +128,7 @@ mod backup;
 mod broker;
 #[cfg(feature = "client")]
 pub mod client;
-// Its own tests need a simulated runtime.
 #[cfg(feature = "cluster")]
-#[cfg_attr(test, cfg(feature = "cluster-simulation"))]
 pub mod cluster;
 mod consumer;
 mod coordinator;

@@ -7,7 +7,7 @@
 
 use crate::Result;
 use crate::broker::{Broker, CATALOG_COPY, CLUSTER_DIRECTORY};
-#[cfg(all(feature = "cluster", any(not(test), feature = "cluster-simulation")))]
+#[cfg(feature = "cluster")]
 use crate::cluster::CatalogCopy;
 use crate::coordinator::Transactions;
 use crate::sys::disk::Directory;
@@ -91,13 +91,13 @@ pub(super) fn has_replicas(directory: &dyn Directory) -> Result<bool> {
 }
 
 /// Stands in for the copy of a catalog, which this build cannot read.
-#[cfg(not(all(feature = "cluster", any(not(test), feature = "cluster-simulation"))))]
+#[cfg(not(feature = "cluster"))]
 struct CatalogCopy {
     shards: std::collections::BTreeSet<u32>,
     never_exists: std::convert::Infallible,
 }
 
-#[cfg(not(all(feature = "cluster", any(not(test), feature = "cluster-simulation"))))]
+#[cfg(not(feature = "cluster"))]
 impl CatalogCopy {
     fn read(directory: &Arc<dyn Directory>) -> Result<Self> {
         let path = directory.path().to_owned();

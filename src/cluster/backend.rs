@@ -7,7 +7,6 @@ use crate::broker::topic::{PartitionSource, STEP_PARTITIONS, Topic, WeakTopic, i
 use crate::broker::{Alteration, Backend, Broker, Leaders};
 use crate::cluster::message::{Query, ReadRequest, ReadResponse};
 use crate::cluster::node::Node;
-use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::replicas::poisoned;
 use crate::cluster::types::{
     FIRST_SEQUENCE_LEVEL, PROCESSES_LEVEL, TOPIC_STEPS_LEVEL, TRANSACTION_START_LEVEL, USERS_LEVEL,
@@ -257,7 +256,7 @@ impl Backend for Handle {
     }
 
     fn ensure_replicas_run(&self) -> Result<()> {
-        let deadline = Instant::now() + PROPOSAL_TIMEOUT;
+        let deadline = Instant::now() + node(&self.node)?.context.proposal_timeout();
         loop {
             let node = node(&self.node)?;
             let all = node.shards.all();

@@ -141,6 +141,10 @@ impl Context {
         self.options.timing.request_timeout()
     }
 
+    pub(crate) fn proposal_timeout(&self) -> Duration {
+        self.options.timing.proposal_timeout
+    }
+
     /// The sizes for a journal whose last checkpoint has `checkpoint_len` bytes. They are smaller
     /// while the disk has little room.
     pub(crate) fn journal_sizes(&self, checkpoint_len: u64) -> JournalSizes {

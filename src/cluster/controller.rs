@@ -10,7 +10,6 @@ use crate::cluster::description::{
 };
 use crate::cluster::message::Request;
 use crate::cluster::metadata::Placement;
-use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::router::Router;
 use crate::cluster::shard::{Shard, last_response};
 use crate::cluster::shards::Shards;
@@ -277,7 +276,8 @@ impl Controller {
     /// Removes a broker from the cluster, and returns when no shard needs it any more.
     pub(crate) async fn remove(&self, number: u32) -> Result<()> {
         let was_member = self.shards.brokers().contains(&number);
-        until_removed(was_member, || self.try_remove(number)).await
+        let timeout = self.context.proposal_timeout();
+        until_removed(was_member, timeout, || self.try_remove(number)).await
     }
 
     /// Takes the next step to remove a broker. Returns `false` while its replicas are being moved.
@@ -318,7 +318,12 @@ impl Controller {
             let Mirrored(response) = self
                 .context
                 .rpc
-                .call(address, Lane::Control, &request, PROPOSAL_TIMEOUT / 3)
+                .call(
+                    address,
+                    Lane::Control,
+                    &request,
+                    self.context.proposal_timeout() / 3,
+                )
                 .await?;
             return response;
         }
@@ -366,7 +371,7 @@ impl Controller {
             ChangeMembers::RemoveNodes(nodes)
         };
         let Ok(result) = Types::timeout(
-            PROPOSAL_TIMEOUT / 3,
+            self.context.proposal_timeout() / 3,
             catalog.raft.change_membership(change, false),
         )
         .await
@@ -443,7 +448,7 @@ impl Controller {
 
     fn leaving_broker(&self) -> Option<u32> {
         let (number, asked_at) = (*self.leaving.lock())?;
-        (Types::now() - asked_at < PROPOSAL_TIMEOUT).then_some(number)
+        (Types::now() - asked_at < self.context.proposal_timeout()).then_some(number)
     }
 
     /// Whether a majority of a shard's replicas follows its leader.
@@ -772,7 +777,11 @@ fn known_nodes(catalog: &RaftMetrics<Types>) -> impl Iterator<Item = (&u64, &Bro
 /// Repeats [`Controller::try_remove`] for as long as replicas are being moved, and for some time
 /// while the removal is not possible, for example during an election. `was_member` says whether the
 /// cluster had the broker before the first attempt.
-pub(crate) async fn until_removed<F>(was_member: bool, try_remove: impl Fn() -> F) -> Result<()>
+pub(crate) async fn until_removed<F>(
+    was_member: bool,
+    timeout: Duration,
+    try_remove: impl Fn() -> F,
+) -> Result<()>
 where
     F: Future<Output = Result<bool>>,
 {
@@ -782,8 +791,7 @@ where
             Ok(true) => return Ok(()),
             Ok(false) => moved_at = Types::now(),
             Err(error)
-                if error.kind() == ErrorKind::Unavailable
-                    && Types::now() - moved_at < PROPOSAL_TIMEOUT => {}
+                if error.kind() == ErrorKind::Unavailable && Types::now() - moved_at < timeout => {}
             // An earlier attempt has succeeded, and its response was lost.
             Err(error) if error.kind() == ErrorKind::NotFound && is_repeated && was_member => {
                 return Ok(());

@@ -94,20 +94,21 @@ pub use transport::memory::MemoryNetwork;
 pub use transport::tls::Tls;
 pub use transport::{Inbox, Lane, Transport};
 
-use crate::broker::{Broker, BrokerOptions, Peers};
-use crate::cluster::backend::{NodeCell, node, run_on};
+use crate::broker::{Broker, BrokerOptions, CLUSTER_DIRECTORY, Peers};
+use crate::cluster::backend::{Handle, NodeCell, node, run_on};
 use crate::cluster::codec::Wire;
 use crate::cluster::context::{JournalSizes, NodeOptions};
 use crate::cluster::controller::until_removed;
 use crate::cluster::message::{Call, Request};
-use crate::cluster::proposals::PROPOSAL_TIMEOUT;
+use crate::cluster::node::Node;
 use crate::cluster::rpc::Rpc;
-use crate::cluster::timing::{DEFAULT_ROUND_TRIP, Timing};
+use crate::cluster::timing::{DEFAULT_ROUND_TRIP, PROPOSAL_TIMEOUT, Timing};
 use crate::cluster::transport::guest::Guest;
 use crate::cluster::transport::tcp::Tcp;
-use crate::cluster::types::{BrokerInfo, GROWTH_LEVEL, LEVEL, ensure_reached};
+use crate::cluster::types::{BrokerInfo, GROWTH_LEVEL, LEVEL, Types, ensure_reached};
 use crate::sys::disk::{Directory, RealDirectory};
 use crate::{Error, Result};
+use openraft::type_config::TypeConfigExt;
 use std::collections::BTreeSet;
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
@@ -129,7 +130,6 @@ use std::time::Duration;
 /// assert_eq!(cluster.describe()?.brokers.len(), 1);
 #[doc = example!(end)]
 #[derive(Clone, Debug)]
-#[cfg_attr(test, allow(dead_code, reason = "simulations start the node"))]
 pub struct Cluster {
     member: BrokerInfo,
     link: Link,
@@ -580,7 +580,6 @@ impl Cluster {
     }
 
     /// Checks the options, and makes the transport.
-    #[cfg_attr(test, allow(dead_code, reason = "simulations start the node"))]
     fn node_options(&self) -> Result<NodeOptions> {
         let timing = Timing::new(self.round_trip_max)?;
         if let Some(rack) = self
@@ -664,13 +663,7 @@ impl BrokerOptions {
 }
 
 impl Peers for Cluster {
-    #[cfg(not(test))]
     fn join(&self, broker: &Broker) -> Result<()> {
-        use crate::broker::CLUSTER_DIRECTORY;
-        use crate::cluster::backend::Handle;
-        use crate::cluster::node::Node;
-        use crate::cluster::types::Types;
-        use openraft::type_config::TypeConfigExt;
         let options = self.node_options()?;
         if self.node.get().is_some() {
             bail!(
@@ -751,12 +744,6 @@ impl Peers for Cluster {
             Err(_) => drop(thread.join()),
         }
         result
-    }
-
-    /// The simulation starts the node itself, on its own runtime.
-    #[cfg(test)]
-    fn join(&self, _: &Broker) -> Result<()> {
-        Ok(())
     }
 }
 
@@ -894,6 +881,7 @@ impl Remote {
             .any(|it| it.number == number);
         let request = &Request::remove(number);
         let try_remove = || async { self.call(request).await?.0 };
-        self.runtime.block_on(until_removed(was_member, try_remove))
+        self.runtime
+            .block_on(until_removed(was_member, PROPOSAL_TIMEOUT, try_remove))
     }
 }

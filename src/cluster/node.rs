@@ -301,7 +301,6 @@ impl Node {
     }
 
     /// Sends an event whenever this broker waits for something else, until it has entered.
-    #[cfg(not(test))]
     pub(crate) async fn report_waiting(self: Arc<Self>) {
         let (broker, mut reported) = (self.context.options.member.number, None);
         loop {

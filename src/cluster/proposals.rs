@@ -27,9 +27,6 @@ const PROPOSAL_BYTES_MAX: usize = 4 << 20;
 const COMMAND_BYTES_MAX: usize = (64 << 20) + 1024;
 /// Producers block while the queued commands have this many bytes.
 const WAITING_BYTES_MAX: usize = 64 << 20;
-/// After this time without progress, submitted commands fail. It is shorter in the simulation,
-/// where no fault lasts long.
-pub(crate) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 4 } else { 30 });
 
 pub(crate) struct ProposalQueue {
     node: u64,

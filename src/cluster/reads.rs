@@ -8,7 +8,6 @@ use crate::broker::partition::{AtEnd, REPLICA_LEVEL};
 use crate::cluster::codec::Mirrored;
 use crate::cluster::context::Context;
 use crate::cluster::message::{Query, ReadRequest, ReadResponse, Request};
-use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::replica_log::PartitionKey;
 use crate::cluster::router::Router;
 use crate::cluster::shard::Shard;
@@ -158,7 +157,7 @@ impl Reads {
                 has_marked |= self.stalled.lock().insert(shard);
             }
             let is_wanted = has_marked || Arc::strong_count(&read.response) > 1;
-            if !is_wanted || waited >= PROPOSAL_TIMEOUT + self.wait_max() {
+            if !is_wanted || waited >= self.context.proposal_timeout() + self.wait_max() {
                 let message = format!("no leader of shard {shard} has responded for {waited:?}");
                 break Err(Error::new(ErrorKind::Unavailable, message));
             }

@@ -9,7 +9,6 @@ use crate::cluster::controller::Controller;
 use crate::cluster::events::watch_shard;
 use crate::cluster::message::Request;
 use crate::cluster::metadata::InPartition;
-use crate::cluster::proposals::PROPOSAL_TIMEOUT;
 use crate::cluster::raft::is_shortage;
 use crate::cluster::raft::state_machine::initial_state;
 use crate::cluster::replica_log::ReplicaLog;
@@ -526,7 +525,9 @@ impl Replicas {
                 } else {
                     handled_at.remove(&number);
                 }
-                proposals.fail_overdue(PROPOSAL_TIMEOUT, || self.statuses.latest().problems());
+                proposals.fail_overdue(self.context.proposal_timeout(), || {
+                    self.statuses.latest().problems()
+                });
             }
             if had_failures
                 && handled_at.is_empty()

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 /// The default of [`Cluster::round_trip_max`](super::Cluster::round_trip_max).
 pub(crate) const DEFAULT_ROUND_TRIP: Duration = Duration::from_millis(100);
+/// The value of [`Timing::proposal_timeout`]. No option changes it.
+pub(crate) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// With a longer round trip, an election could outlast the 30 seconds for which a change waits.
 const ROUND_TRIPS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(2);
 
@@ -17,6 +19,8 @@ pub(crate) struct Timing {
     /// The interval of a leader's heartbeats, and of all other periodic work. Followers start an
     /// election after 3.5 to 4.5 intervals without a heartbeat.
     pub(crate) heartbeat: Duration,
+    /// After this time without progress, submitted commands fail.
+    pub(crate) proposal_timeout: Duration,
 }
 
 impl Default for Timing {
@@ -24,6 +28,7 @@ impl Default for Timing {
         Self {
             round_trip: DEFAULT_ROUND_TRIP,
             heartbeat: 2 * DEFAULT_ROUND_TRIP,
+            proposal_timeout: PROPOSAL_TIMEOUT,
         }
     }
 }
@@ -43,6 +48,7 @@ impl Timing {
         Ok(Self {
             round_trip,
             heartbeat: 2 * round_trip,
+            proposal_timeout: PROPOSAL_TIMEOUT,
         })
     }
 

@@ -10,11 +10,13 @@ use crate::cluster::command::Proposal;
 use crate::coordinator;
 use crate::storage::settings::{TopicDefinition, TopicSetting};
 use openraft::alias::{EntryOf, LeaderIdOf, LogIdOf, StoredMembershipOf, VoteOf};
+use openraft::impls::TokioRuntime;
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, ConflictHint, TransferLeaderRequest,
     VoteRequest, VoteResponse,
 };
 use openraft::{EntryPayload, Membership};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -190,8 +192,16 @@ pub(crate) struct BrokerInfo {
     pub(crate) level: u32,
 }
 
+// This is the only switch for tests. openraft takes its runtime as a type, so a parameter would
+// make nearly every type and function of the cluster generic.
 #[cfg(not(test))]
-openraft::declare_raft_types!(pub(crate) Types: D = Proposal, R = (), Node = BrokerInfo);
+pub(crate) type Runtime = TokioRuntime;
+#[cfg(test)]
+pub(crate) type Runtime = crate::cluster::sim_runtime::Runtime;
+
+openraft::declare_raft_types!(
+    pub(crate) Types: D = Proposal, R = (), Node = BrokerInfo, AsyncRuntime = Runtime
+);
 
 pub(crate) type Entry = EntryOf<Types>;
 pub(crate) type LeaderId = LeaderIdOf<Types>;
@@ -210,11 +220,38 @@ pub(crate) fn entry_len(entry: &Entry) -> usize {
     }
 }
 
+/// What the cluster needs of its [`Runtime`] for work that may block on the disk.
+pub(crate) trait Blocking {
+    /// Runs `work` without blocking the thread of the runtime.
+    fn run_blocking<T: Send + 'static>(
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T> + Send;
+
+    /// Like [`Blocking::run_blocking`], without waiting for the end of `work`.
+    fn spawn_blocking(work: impl FnOnce() + Send + 'static);
+
+    /// Takes a lock that blocking work may hold, if it is free.
+    fn try_lock<T>(mutex: &Mutex<T>) -> Option<MutexGuard<'_, T>>;
+}
+
+impl Blocking for TokioRuntime {
+    async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+        let done = tokio::task::spawn_blocking(work).await;
+        done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+    }
+
+    fn spawn_blocking(work: impl FnOnce() + Send + 'static) {
+        tokio::task::spawn_blocking(work);
+    }
+
+    fn try_lock<T>(mutex: &Mutex<T>) -> Option<MutexGuard<'_, T>> {
+        mutex.try_lock()
+    }
+}
+
 /// Runs work that may block on the disk, without blocking the thread of the runtime.
-#[cfg(not(test))]
 pub(crate) async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+    Runtime::run_blocking(work).await
 }
 
 /// The term and the node.
@@ -438,17 +475,4 @@ impl Mirror for TransferLeaderRequest<Types> {
     fn from_encoded(encoded: EncodedTransfer) -> Result<Self> {
         Ok(Self::new(encoded.from, encoded.to, encoded.last_log_id))
     }
-}
-
-#[cfg(test)]
-openraft::declare_raft_types!(
-    pub(crate) Types: D = Proposal, R = (), Node = BrokerInfo,
-    AsyncRuntime = crate::cluster::sim_runtime::Runtime
-);
-
-/// In the simulation, work on the disk takes a random time.
-#[cfg(test)]
-pub(crate) async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    crate::cluster::sim_runtime::nap(300).await;
-    work()
 }

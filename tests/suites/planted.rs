@@ -150,7 +150,7 @@ fn look_for(bug: &Bug<'_>, is_easy: bool, copy: &Path, target: &Path) -> Result<
             .args([seconds, "cargo", "test"])
             .args(match bug.target {
                 "lib" => vec!["--lib"],
-                "cluster" => vec!["--lib", "--features", "cluster-simulation"],
+                "cluster" => vec!["--lib", "--features", "cluster"],
                 "real-cluster" => vec!["--test", "cluster", "--features", "cluster"],
                 other => vec!["--test", other],
             });

@@ -885,7 +885,7 @@ fn murmur2(key: &[u8]) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    #[cfg(feature = "cluster-simulation")]
+    #[cfg(all(feature = "cluster", feature = "sim"))]
     use crate::sys::disk::SimDisk;
     use crate::sys::schedule::Schedule;
     use crate::{Clock, Maintenance, Record};
@@ -912,7 +912,7 @@ mod tests {
         );
     }
 
-    #[cfg(feature = "cluster-simulation")]
+    #[cfg(all(feature = "cluster", feature = "sim"))]
     fn shared(disk: &SimDisk) -> Arc<Shared> {
         let schedule = Schedule::new(Clock::system(), Maintenance::Manual, "");
         Shared::new(
@@ -923,7 +923,7 @@ mod tests {
         )
     }
 
-    #[cfg(feature = "cluster-simulation")]
+    #[cfg(all(feature = "cluster", feature = "sim"))]
     #[test]
     fn a_log_is_renewed_whenever_the_power_goes() -> Result<()> {
         for changes in 0.. {

@@ -8,7 +8,7 @@
 use crate::broker::partition::Partition;
 use crate::cluster::codec::{Mirror, Wire};
 use crate::cluster::raft::hard_state::{HardState, HardStateFile};
-use crate::cluster::types::{Entry, LogId, Types, Vote, entry_len, on_disk};
+use crate::cluster::types::{Blocking, Entry, LogId, Runtime, Types, Vote, entry_len, on_disk};
 use crate::record::Record;
 use crate::storage::log::retention;
 use crate::storage::settings::Retention;
@@ -40,8 +40,15 @@ pub(crate) struct Journal {
     recent: Arc<Mutex<Recent>>,
     /// The state machine shares this.
     pub(super) failure: Failure,
-    #[cfg(not(test))]
-    flusher: crossbeam_channel::Sender<IOFlushed<Types>>,
+    flusher: Arc<Mutex<Flusher>>,
+}
+
+/// The appends that wait for a sync.
+#[derive(Default)]
+struct Flusher {
+    waiting: Vec<IOFlushed<Types>>,
+    /// Whether [`Journal::flush`] runs or is about to. It is set while any append waits.
+    is_running: bool,
 }
 
 /// Why a replica has stopped. The first reason is kept. Clones share it.
@@ -102,23 +109,12 @@ impl Journal {
             last,
             ..Recent::default()
         }));
-        let failure = Failure::default();
-        #[cfg(not(test))]
-        let flusher = {
-            let (sender, receiver) = crossbeam_channel::unbounded();
-            let (log, failure) = (log.clone(), failure.clone());
-            std::thread::Builder::new()
-                .name("annals-journal".to_owned())
-                .spawn(move || flush(&log, &failure, &receiver))?;
-            sender
-        };
         Ok(Self {
             log,
             hard_state,
             recent,
-            failure,
-            #[cfg(not(test))]
-            flusher,
+            failure: Failure::default(),
+            flusher: Arc::default(),
         })
     }
 
@@ -151,8 +147,33 @@ impl Journal {
         }
     }
 
+    /// Syncs all entries.
     pub(crate) fn sync(&self) -> Result<()> {
-        sync(&self.log)
+        loop {
+            match self.log.flush().wait() {
+                // Entries were truncated during the sync. Sync those that are left.
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Syncs until no append waits. One sync serves all appends that came before it.
+    fn flush(&self) {
+        loop {
+            let mut flusher = self.flusher.lock();
+            assert!(flusher.is_running, "a journal has only one flusher");
+            let waiting = std::mem::take(&mut flusher.waiting);
+            if waiting.is_empty() {
+                flusher.is_running = false;
+                return;
+            }
+            drop(flusher);
+            let synced = self.sync();
+            for callback in waiting {
+                callback.io_completed(self.failure.watch(synced.clone()));
+            }
+        }
     }
 
     /// Ends all work on the files, also in the background.
@@ -295,33 +316,6 @@ pub(crate) fn decode_entry(bytes: &[u8]) -> Result<Entry> {
     Entry::from_encoded(Wire::from_bytes(bytes)?)
 }
 
-/// Syncs all entries.
-fn sync(log: &Partition) -> Result<()> {
-    loop {
-        match log.flush().wait() {
-            // Entries were truncated during the sync. Sync those that are left.
-            Err(error) if error.kind() == ErrorKind::Conflict => {}
-            result => return result,
-        }
-    }
-}
-
-/// Runs the flusher thread. One sync serves all callbacks that are waiting.
-#[cfg(not(test))]
-fn flush(
-    log: &Partition,
-    failure: &Failure,
-    receiver: &crossbeam_channel::Receiver<IOFlushed<Types>>,
-) {
-    while let Ok(first) = receiver.recv() {
-        let waiting: Vec<_> = std::iter::once(first).chain(receiver.try_iter()).collect();
-        let result = sync(log);
-        for callback in waiting {
-            callback.io_completed(failure.watch(result.clone()));
-        }
-    }
-}
-
 /// The first index of a range, and its exclusive end.
 fn ends(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
@@ -416,18 +410,11 @@ impl RaftLogStorage<Types> for Journal {
         for entry in entries {
             self.failure.watch(self.append_entry(entry))?;
         }
-        #[cfg(not(test))]
-        self.flusher
-            .send(callback)
-            .map_err(|_| io::Error::other("the thread of the journal has ended"))?;
-        #[cfg(test)]
-        {
-            use openraft::type_config::TypeConfigExt;
-            let (journal, failure) = (self.clone(), self.failure.clone());
-            Types::spawn(async move {
-                let synced = on_disk(move || journal.sync()).await;
-                callback.io_completed(failure.watch(synced));
-            });
+        let mut flusher = self.flusher.lock();
+        flusher.waiting.push(callback);
+        if !std::mem::replace(&mut flusher.is_running, true) {
+            let journal = self.clone();
+            Runtime::spawn_blocking(move || journal.flush());
         }
         Ok(())
     }

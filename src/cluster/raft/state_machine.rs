@@ -25,8 +25,8 @@ use crate::cluster::state::catalog::TopicState;
 use crate::cluster::state::shard::PartitionState;
 use crate::cluster::state::{Digest, Session, Snapshot, SnapshotMeta, State};
 use crate::cluster::types::{
-    Entry, LogId, StoredMembers, TOPIC_STEPS_LEVEL, Types, ensure_level, level_of, on_disk,
-    parse_settings,
+    Blocking, Entry, LogId, Runtime, StoredMembers, TOPIC_STEPS_LEVEL, Types, ensure_level,
+    level_of, on_disk, parse_settings,
 };
 use crate::error::unless;
 use crate::record::{FRAME_LEN, place};
@@ -257,9 +257,7 @@ impl StateMachine {
         &self,
         act: impl FnOnce(&State) -> T + Send + 'static,
     ) -> T {
-        // The simulation has one thread, so it would always find the lock free, and never wait.
-        #[cfg(not(test))]
-        if let Some(inner) = self.inner.try_lock() {
+        if let Some(inner) = Runtime::try_lock(&self.inner) {
             return act(&inner.state);
         }
         let inner = self.inner.clone();

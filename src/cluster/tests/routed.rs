@@ -220,7 +220,8 @@ fn the_removal_of_an_unknown_broker_fails_also_after_an_election() {
             let kind = responses.lock().pop().unwrap();
             std::future::ready(Err(crate::Error::new(kind, String::new())))
         };
-        let removal = crate::cluster::controller::until_removed(is_member, remove);
+        let removal =
+            crate::cluster::controller::until_removed(is_member, Duration::from_secs(4), remove);
         let mut runtime = crate::cluster::sim_runtime::Runtime::with_seed(1);
         let result = openraft::AsyncRuntime::block_on(&mut runtime, removal);
         let error = result.err().map(|error| error.kind());

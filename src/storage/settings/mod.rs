@@ -374,12 +374,6 @@ impl TopicOptions {
             .map(|it| (it.name, show(it.get(&self)), show(it.get(&other))))
             .collect()
     }
-
-    /// The file of a topic with these options, in a cluster with its initial shards.
-    #[cfg(test)]
-    pub(crate) fn to_text(self, id: u128) -> String {
-        TopicDefinition::new(id, self).to_text()
-    }
 }
 
 /// All that the file `topic` says.
@@ -684,8 +678,9 @@ mod tests {
             read_level: Durability::Written,
         };
         for options in [TopicOptions::new(), all_set] {
-            let parsed = TopicDefinition::parse(options.to_text(u128::MAX).as_bytes());
-            assert_eq!(parsed.unwrap(), TopicDefinition::new(u128::MAX, options));
+            let topic = TopicDefinition::new(u128::MAX, options);
+            let parsed = TopicDefinition::parse(topic.to_text().as_bytes());
+            assert_eq!(parsed.unwrap(), topic);
         }
     }
 
@@ -716,7 +711,7 @@ mod tests {
 
     #[test]
     fn damage_and_later_versions_are_told_apart() {
-        let text = TopicOptions::new().to_text(42);
+        let text = TopicDefinition::new(42, TopicOptions::new()).to_text();
         let kind = |text: &[u8]| TopicDefinition::parse(text).unwrap_err().kind();
         for at in 0..text.len() {
             let mut bytes = text.clone().into_bytes();

@@ -2,6 +2,7 @@
 
 use super::neighbours::assert_says;
 use super::*;
+use crate::cluster::Cluster;
 use crate::cluster::replica_log::ReplicaLog;
 use crate::record::place;
 

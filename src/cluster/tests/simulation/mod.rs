@@ -33,7 +33,7 @@ use crate::cluster::command::{Proposal, Sender};
 use crate::cluster::context::{JournalSizes, NodeOptions};
 use crate::cluster::message::{CopiedRecords, Request};
 use crate::cluster::node::Node;
-use crate::cluster::proposals::{PROPOSAL_TIMEOUT, ProposalQueue};
+use crate::cluster::proposals::ProposalQueue;
 use crate::cluster::rpc::{Header, Kind};
 use crate::cluster::shard::Shard;
 use crate::cluster::sim_runtime::{Runtime, nap};
@@ -42,7 +42,6 @@ use crate::cluster::tests::history::{Event, violations};
 use crate::cluster::timing::Timing;
 use crate::cluster::transport::{Inbox, Lane, Transport};
 use crate::cluster::types::{BrokerInfo, GROWTH_LEVEL, LEVEL, Types};
-use crate::cluster::{Cluster, MemoryNetwork};
 use crate::coordinator::{self, Commit, CommitEntry, CommitKind, Committed};
 use crate::record::{Batch, FRAME_LEN, Record, TimestampSource};
 use crate::storage::settings::{Retention, TopicDefinition, TopicOptions};
@@ -63,6 +62,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 const PARTITIONS: u32 = 2;
+/// This is shorter than in a real cluster, because no fault lasts long here.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// A static member of the group keeps its partitions for this long after it was disconnected.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -309,17 +310,25 @@ impl Server {
     }
 }
 
+/// Opens a broker as a part of a cluster, but leaves it to the simulation to start its node.
+#[derive(Debug)]
+struct SimulatedPeers;
+
+impl crate::broker::Peers for SimulatedPeers {
+    fn join(&self, _: &Broker) -> Result<()> {
+        Ok(())
+    }
+}
+
 async fn start(node_options: NodeOptions, disk: SimDisk, seed: u64) -> Result<Server> {
     let clock = Clock::manual(Timestamp::from_millis(0));
     let number = node_options.member.number;
-    // Only the node uses the network.
-    let cluster = Cluster::new(number, "", MemoryNetwork::new().transport(""));
     let options = BrokerOptions::new()
         .maintenance(Maintenance::Manual)
         .clock(clock.clone())
-        .seed(seed)
-        .cluster(cluster);
-    let options = options.offsets_retention(Duration::from_secs(600));
+        .seed(seed);
+    let mut options = options.offsets_retention(Duration::from_secs(600));
+    options.peers = Some(Arc::new(SimulatedPeers));
     let broker = options.open_in(disk.root())?;
     let cell = NodeCell::default();
     broker
@@ -606,6 +615,7 @@ impl World {
             timing: Timing {
                 round_trip: self.pace.round_trip,
                 heartbeat: self.pace.heartbeat,
+                proposal_timeout: PROPOSAL_TIMEOUT,
             },
             reserved_bytes: None,
         }

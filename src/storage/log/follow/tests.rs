@@ -6,16 +6,33 @@
 
 use crate::error::unless;
 use crate::support::{Adjust, repeat, size};
-use crate::sys::disk::{Fault, Operation, SimDisk, sim::BEFORE_OPERATION};
+use crate::sys::disk::{Fault, Operation, SimDisk};
 use crate::{
     Broker, Clock, Compaction, Durability, ErrorKind, Maintenance, Partition, Reader, Record,
     Result, StartAt, Table, Timestamp, TopicOptions,
 };
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use fastrand::Rng;
+use std::cell::RefCell;
 use std::time::Duration;
 
 const HOUR: Duration = Duration::from_secs(3600);
+
+thread_local! {
+    /// What a test does before each operation of this thread, except for the operations that it
+    /// causes itself.
+    static BEFORE_OPERATION: RefCell<Option<Box<dyn FnMut()>>> = RefCell::default();
+}
+
+/// A disk that calls [`BEFORE_OPERATION`].
+fn new_disk(seed: u64) -> SimDisk {
+    let disk = SimDisk::new(seed);
+    disk.before_operation(|| {
+        let _ =
+            BEFORE_OPERATION.try_with(|act| act.try_borrow_mut().ok()?.as_mut().map(|act| act()));
+    });
+    disk
+}
 
 /// From now on, this thread lets the other one run before some operations of the disk. When one
 /// thread ends, the other one continues alone.
@@ -105,7 +122,7 @@ fn read_other(broker: &Broker) -> Result<Option<Vec<(u64, usize)>>> {
 
 fn read_partition(seed: u64) -> Result<()> {
     let (disk, clock, mut random) = (
-        SimDisk::new(seed),
+        new_disk(seed),
         Clock::manual(Timestamp::default()),
         Rng::with_seed(seed),
     );
@@ -188,7 +205,7 @@ fn read_partition(seed: u64) -> Result<()> {
 
 /// The topic `kept` is always there. The topic `other` comes and goes.
 fn read_broker(seed: u64) -> Result<()> {
-    let (disk, clock) = (SimDisk::new(seed), Clock::manual(Timestamp::default()));
+    let (disk, clock) = (new_disk(seed), Clock::manual(Timestamp::default()));
     let options = || {
         Broker::options()
             .maintenance(Maintenance::Manual)
@@ -291,11 +308,8 @@ fn lose_records_during(
     append_at: u64,
     lose_at: u64,
 ) -> Result<bool> {
-    let (disk, mut random, mut operation) = (
-        SimDisk::new(append_at << 16 | lose_at),
-        Rng::with_seed(1),
-        0,
-    );
+    let (disk, mut random, mut operation) =
+        (new_disk(append_at << 16 | lose_at), Rng::with_seed(1), 0);
     let options = Partition::options()
         .maintenance(Maintenance::Manual)
         .clock(Clock::manual(Timestamp::default()));
@@ -355,7 +369,7 @@ fn another_process_does_not_mix_up_two_topics_of_one_name() -> Result<()> {
         // The topic is deleted before this operation of the reader, and created again after the
         // pause.
         for moment in 1.. {
-            let (disk, options) = (SimDisk::new(1), || {
+            let (disk, options) = (new_disk(1), || {
                 Broker::options().maintenance(Maintenance::Manual).seed(1)
             });
             let (broker, read_only) = (

@@ -214,6 +214,7 @@ struct State {
     budget: u64,
     used: u64,
     on_sync: Option<Arc<dyn Fn() + Send + Sync>>,
+    before_operation: Option<Arc<dyn Fn() + Send + Sync>>,
     /// `None`: the disk has the rules of POSIX.
     windows: Option<Rules>,
     random: Rng,
@@ -278,6 +279,7 @@ impl SimDisk {
             budget: u64::MAX,
             used: 0,
             on_sync: None,
+            before_operation: None,
             windows: None,
             random: Rng::with_seed(seed),
         })
@@ -488,6 +490,13 @@ impl SimDisk {
         self.state.lock().on_sync = Some(Arc::new(act));
     }
 
+    /// Calls `act` before each operation, on the thread that causes it.
+    ///
+    /// `act` can use the disk, as another process would. It is called for those operations too.
+    pub fn before_operation(&self, act: impl Fn() + Send + Sync + 'static) {
+        self.state.lock().before_operation = Some(Arc::new(act));
+    }
+
     /// The paths of all files in sorted order, with their lengths in bytes.
     ///
     #[doc = example!(disk)]
@@ -566,6 +575,7 @@ impl State {
             budget: self.budget,
             used,
             on_sync,
+            before_operation: None,
             windows: self.windows.as_ref().map(|_| Rules::default()),
             random,
         }
@@ -997,20 +1007,14 @@ impl SimDirectory {
     }
 }
 
-#[cfg(test)]
-thread_local! {
-    /// What a test does before each operation of this thread, except for the operations that it
-    /// causes itself.
-    pub(crate) static BEFORE_OPERATION: std::cell::RefCell<Option<Box<dyn FnMut()>>> = Default::default();
-}
-
 impl SimDisk {
     /// Locks the disk for one operation.
     fn enter(&self) -> MutexGuard<'_, State> {
-        #[cfg(test)]
-        let _ =
-            BEFORE_OPERATION.try_with(|act| act.try_borrow_mut().ok()?.as_mut().map(|act| act()));
-        self.state.lock()
+        let mut state = self.state.lock();
+        if let Some(act) = state.before_operation.clone() {
+            MutexGuard::unlocked(&mut state, || act());
+        }
+        state
     }
 }
 
