@@ -91,6 +91,15 @@ fn len(command: &Command) -> usize {
 }
 
 impl Queue {
+    /// Producers block by `bytes`, so a wrong count would block them for ever, or never.
+    fn debug_assert_bytes(&self) {
+        debug_assert_eq!(
+            self.bytes,
+            self.waiting.iter().map(|it| it.len).sum::<usize>()
+                + self.sent.as_ref().map_or(0, |sent| sent.bytes),
+        );
+    }
+
     fn pop_if(&mut self, is_wanted: impl FnOnce(&Queued) -> bool) -> Option<Queued> {
         self.waiting
             .front()
@@ -217,6 +226,9 @@ impl ProposalQueue {
             commands.push(queued.command);
             done.push(queued.done);
         }
+        assert!(!commands.is_empty(), "the first command always fits");
+        assert!(commands.len() == 1 || bytes <= PROPOSAL_BYTES_MAX);
+        assert!(commands.len() == 1 || !commands.iter().any(is_deletion));
         queue.sequence += 1;
         queue.sent = Some(Sent {
             bytes,
@@ -224,6 +236,7 @@ impl ProposalQueue {
             done,
             at,
         });
+        queue.debug_assert_bytes();
         let sequence = queue.sequence;
         drop(queue);
         let sender = Sender {
@@ -309,6 +322,11 @@ impl ProposalQueue {
         if sent.is_none() && late.is_empty() {
             return;
         }
+        queue.debug_assert_bytes();
+        assert!(
+            queue.waiting.is_empty(),
+            "no command overtakes a failed one"
+        );
         let reason = reason();
         let unchanged = Error::new(reason.kind(), format!("{reason}: nothing was changed"));
         queue.failing = Some(unchanged.clone());

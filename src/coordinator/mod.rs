@@ -404,8 +404,13 @@ impl Coordinator {
         let members = entry.or_insert_with(|| Members::new(self.epoch_floor));
         let was_empty = members.is_empty();
         let bytes_before = remote_bytes(group, members);
+        let epoch_before = members.epoch();
         let result = change(members);
         members.advance_round();
+        assert!(members.epoch() >= epoch_before, "epochs fence old commits");
+        if cfg!(debug_assertions) {
+            members.assert_invariants();
+        }
         let bytes = remote_bytes(group, members);
         self.remote_bytes = (self.remote_bytes + bytes).saturating_sub(bytes_before);
         if bytes + bytes_before > 0 {

@@ -260,6 +260,22 @@ impl TransactionState {
         len
     }
 
+    /// Panics unless the state of an unfinished transaction may change from `old` to this one.
+    /// Otherwise its partitions could get different markers, or none.
+    fn assert_follows(&self, old: &Self) {
+        match old.status {
+            Status::Empty | Status::Ended(_) => return,
+            Status::Open => assert!(self.is_unfinished(), "a decision comes before the end"),
+            Status::Ending(outcome) => assert!(
+                [old.status, Status::Ended(outcome)].contains(&self.status),
+                "a decision is final"
+            ),
+        }
+        assert_eq!(self.key(), old.key(), "a transaction keeps its key");
+        assert!(self.producer.epoch >= old.producer.epoch);
+        debug_assert!(!self.is_unfinished() || self.partitions.is_superset(&old.partitions));
+    }
+
     fn ensure_held_by(&self, producer: ProducerEpoch) -> Result<()> {
         if producer.id != self.producer.id {
             return Err(unknown_producer(producer));
@@ -354,6 +370,7 @@ impl TransactionState {
     }
 
     fn abort(&mut self) {
+        assert_eq!(self.status, Status::Open);
         self.status = Status::Ending(Outcome::Aborted);
         self.previous = Some(self.producer);
         self.producer.epoch = self.producer.epoch.saturating_add(1);
@@ -510,6 +527,9 @@ impl Coordinator {
                 let Some(mut changed) = changed.filter(|it| Some(it) != old) else {
                     return Ok(());
                 };
+                if let Some(old) = old {
+                    changed.assert_follows(old);
+                }
                 if changed.len() > TRANSACTION_LEN_MAX {
                     bail!(
                         TooLarge,
@@ -650,6 +670,7 @@ impl Coordinator {
         facts_of: FactsOf<'_>,
         now: Millis,
     ) {
+        assert!(transaction.is_committing(), "only a commit moves offsets");
         for (group, offsets) in transaction.offsets {
             for (partition, committed) in offsets {
                 // A new topic of the same name has offsets of its own. If there are no facts, the
@@ -684,6 +705,14 @@ impl Coordinator {
     }
 
     fn set_transaction(&mut self, id: Arc<str>, transaction: Option<TransactionState>) {
+        assert!(
+            transaction.is_some()
+                || !self
+                    .transactions
+                    .get(&id)
+                    .is_some_and(TransactionState::is_unfinished),
+            "an unfinished transaction is never forgotten"
+        );
         self.transactions.set(id.clone(), transaction);
         self.events.push((id, Event::Transaction));
     }

@@ -88,6 +88,7 @@ impl Recent {
             self.bytes -= entry_len(oldest);
             self.entries.pop_front();
         }
+        assert!(self.bytes == 0 || !self.entries.is_empty());
     }
 }
 
@@ -210,6 +211,9 @@ impl Journal {
                 entry.log_id.index
             );
         }
+        // A read finds a recent entry by its distance from the first one.
+        let previous = recent.entries.back().map(|it| it.log_id.index);
+        assert!(previous.is_none_or(|previous| previous + 1 == index));
         recent.last = Some(entry.log_id);
         recent.bytes += entry_len(&entry);
         recent.appended_bytes += bytes.len() as u64;

@@ -312,6 +312,10 @@ impl StateMachine {
         for entry in entries {
             let mut inner = self.inner.lock();
             let state = &mut inner.state;
+            assert!(
+                state.applied.is_none_or(|it| it.index < entry.log_id.index),
+                "each entry is applied once"
+            );
             state.note_leader(entry);
             let mut done = None;
             match &entry.payload {
@@ -375,6 +379,10 @@ impl StateMachine {
             self.checkpoint_locked(inner, broker)?;
         }
         let is_own = sender.node == self.proposals.node();
+        assert!(
+            outcomes.len() <= commands.len(),
+            "the outcomes are from this entry"
+        );
         outcomes.reserve(commands.len() - outcomes.len());
         let resumed_at = outcomes.len().saturating_sub(1);
         for (at, command) in commands.iter().enumerate().skip(resumed_at) {
@@ -395,6 +403,7 @@ impl StateMachine {
                 return Err(error);
             }
         }
+        assert_eq!(outcomes.len(), commands.len());
         let session = Session {
             number: sender.session,
             sequence: sender.sequence,
@@ -521,6 +530,10 @@ impl StateMachine {
                     "an entry could not be applied: open the broker again"
                 );
             }
+            assert!(
+                inner.interrupted.is_none(),
+                "the state is ahead of the disk"
+            );
             (inner.state.clone(), inner.unsynced.clone())
         };
         // Entries go on being applied meanwhile.

@@ -141,6 +141,7 @@ impl CatalogState {
             partition_count: options.partitions,
         };
         self.insert_topic(id, row);
+        self.debug_assert_names();
         self.with_coordinator(Coordinator::update_topics);
         Ok(())
     }
@@ -170,7 +171,9 @@ impl CatalogState {
                 row.partition_count
             );
         }
-        if new.shards.up_to(row.partition_count) != parse_settings(seen)?.shards {
+        let old = parse_settings(seen)?;
+        debug_assert_eq!((old.id, old.options.partitions), (id, row.partition_count));
+        if new.shards.up_to(row.partition_count) != old.shards {
             bail!(
                 InvalidInput,
                 "the partitions of topic {name} cannot change their shards"
@@ -206,6 +209,7 @@ impl CatalogState {
         }
         self.topics.remove(&topic_id);
         self.topic_ids.remove(name);
+        self.debug_assert_names();
         self.with_coordinator(|coordinator, facts_of, now| {
             coordinator.forget_topic(name, topic_id);
             coordinator.update_topics(facts_of, now);
@@ -296,7 +300,9 @@ impl CatalogState {
         let all: Option<Vec<BTreeMap<_, _>>> = all.collect();
         for (shard, first) in (seen + 1..).zip(all.ok_or_else(conflict)?) {
             let brokers = first.values().map(|broker| broker.number).collect();
-            self.placement.insert(shard, brokers);
+            assert!(shard <= SHARD_COUNT_MAX, "each shard needs a queue");
+            let replaced = self.placement.insert(shard, brokers);
+            assert!(replaced.is_none(), "shard {shard} is founded only once");
             self.starting.insert(shard, first);
         }
         Ok(())
@@ -325,6 +331,11 @@ impl CatalogState {
             Some(address) => self.client_addresses.insert(broker, address),
             None => self.client_addresses.remove(&broker),
         };
+    }
+
+    /// Each topic can be found by its name.
+    fn debug_assert_names(&self) {
+        debug_assert!((self.topics.iter()).all(|(id, row)| self.find(&row.name) == Some(*id)));
     }
 
     fn find(&self, name: &str) -> Option<u128> {

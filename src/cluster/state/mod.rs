@@ -86,6 +86,11 @@ impl State {
     }
 
     pub(crate) fn note_applied(&mut self, entry: &Entry) {
+        assert_eq!(
+            self.leader,
+            Some(entry.log_id.leader_id),
+            "`note_leader` comes first"
+        );
         let mut hasher = crc32fast::Hasher::new_with_initial(self.crc);
         match &entry.payload {
             // Hash the proposal in place, to avoid copying its records.
@@ -168,6 +173,11 @@ impl State {
         let old_end = self.shard.end_before(command);
         let outcome = self.apply(command);
         let is_duplicate = matches!((&outcome, old_end), (Ok(new), Some(end)) if new.start < end);
+        debug_assert!(
+            outcome.is_ok() && !is_duplicate
+                || old_end.is_none_or(|end| Some(end) == self.shard.end_before(command)),
+            "a refused or repeated batch takes no offsets"
+        );
         (outcome, !is_duplicate)
     }
 

@@ -80,6 +80,7 @@ impl ShardState {
         let batch = BatchRef::verify(batch).filter(|batch| batch.base_offset() == 0);
         let batch = batch.ok_or_else(|| error!(InvalidInput, "the batch is damaged"))?;
         if let Admission::Duplicate(offsets) = producers.check(batch, transaction)? {
+            debug_assert!(offsets.end <= *end, "the original is in the partition");
             return Ok(offsets);
         }
         if must_continue {
@@ -105,6 +106,7 @@ impl ShardState {
             );
         }
         *start = before.max(*start);
+        debug_assert!(*start <= *end);
         Ok(())
     }
 

@@ -133,6 +133,36 @@ impl Members {
         }
     }
 
+    /// Panics unless the invariants hold that each change has to keep. This visits all places.
+    pub(super) fn assert_invariants(&self) {
+        assert!(self.assigned_epoch <= self.epoch);
+        let mut instance_ids = BTreeSet::new();
+        for member in self.members.values() {
+            assert!(member.number <= self.joins);
+            assert!(member.late_epoch <= self.epoch);
+            if let Some(id) = &member.profile.instance_id {
+                assert!(
+                    instance_ids.insert(id),
+                    "two members have the instance id {id}"
+                );
+            }
+        }
+        for (partition, place) in &self.places {
+            assert!(place.is_used(), "{partition} has no owner and no target");
+            assert!(self.topics.contains_key(&partition.topic));
+            assert!(place.target.iter().all(|id| self.members.contains_key(id)));
+            if let Some((owner, ownership)) = &place.owner {
+                assert!(self.members.contains_key(owner), "{owner} has left");
+                assert!(ownership.0 <= self.epoch);
+            }
+        }
+        if let Some(round) = &self.round {
+            assert!(round.joined.iter().all(|id| self.members.contains_key(id)));
+            assert!(round.leader.iter().all(|id| round.members.contains(id)));
+            assert!(round.phase != Phase::Stable || round.shares.is_some());
+        }
+    }
+
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch
     }
@@ -394,7 +424,8 @@ impl Members {
             late_epoch: 0,
             progress: has_heartbeats.then(|| Progress::new(self.epoch)),
         };
-        self.members.insert(id.clone(), member);
+        let known = self.members.insert(id.clone(), member);
+        assert!(known.is_none(), "a member joins only once");
         self.events.push(Event::News(id.clone()));
         let Some((old_id, old)) = old_id.and_then(|old_id| self.members.remove_entry(&old_id))
         else {
@@ -510,6 +541,10 @@ impl Members {
         for place in self.places.values_mut() {
             if place.target.as_ref() == Some(id) && may_take(&self.members, place, id, takeover) {
                 let old = place.owner.replace((id.clone(), Ownership(self.epoch)));
+                debug_assert!(
+                    old.as_ref().is_none_or(|(_, since)| since.0 < self.epoch),
+                    "the new ownership has to fence the commits of the late member"
+                );
                 notified.extend(old.map(|(old, _)| old));
                 notified.insert(id.clone());
             }
