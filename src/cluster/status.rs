@@ -11,7 +11,7 @@ use crate::cluster::description::{
 };
 use crate::cluster::message::{BrokerStatus, LeaderStatus, MemberStatus, ReplicaStatus, Request};
 use crate::cluster::shard::{LAG_MAX, Shard};
-use crate::cluster::shards::Shards;
+use crate::cluster::shards::{Shards, Stop};
 use crate::cluster::space::Room;
 use crate::cluster::transport::Lane;
 use crate::cluster::types::{Types, on_disk};
@@ -112,6 +112,13 @@ impl Statuses {
                 }
             }
             let result = measured.map(drop);
+            // A broker that has nothing to write would not notice otherwise that its files are gone.
+            if let Err(error) = &result
+                && error.kind() == ErrorKind::NotFound
+            {
+                self.shards
+                    .note_failure(CATALOG, Stop::new(CATALOG, error.clone()));
+            }
             context.tasks.report(CATALOG, "measure the disk", result);
             context.tick().await;
         }

@@ -200,13 +200,9 @@ fn a_broker_that_has_lost_its_disk_exits_and_founds_no_second_cluster() -> Resul
     );
 
     let mut server = Server::start(&mut on(&data, &serve));
-    let client = Broker::connect(server.address("kafka"))?;
-    let log = client
-        .create_topic("orders", TopicOptions::new())?
-        .partition(0)?;
+    Broker::connect(server.address("kafka"))?.create_topic("orders", TopicOptions::new())?;
     fs::rename(&data, dir.join("lost"))?;
     fs::remove_dir_all(dir.join("lost"))?;
-    let _unconfirmed = log.append([Record::new("42")]);
     refused("stopped", server.wait());
     refused("no-peers", run(&data, &serve));
     Ok(())
