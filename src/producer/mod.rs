@@ -654,9 +654,9 @@ impl Pending<()> for Flush {
             {
                 open.append();
             }
-            if !last_batch
+            if last_batch
                 .as_ref()
-                .is_none_or(|batch| batch.result.wait(waker).is_some())
+                .is_some_and(|batch| batch.result.wait(waker).is_none())
             {
                 return Ok(None);
             }

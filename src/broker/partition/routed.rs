@@ -105,14 +105,16 @@ pub(crate) trait Route: Send + Sync {
 pub(super) struct IfRoutes<T>(T, HasRoutes);
 
 #[cfg(any(feature = "cluster", feature = "client"))]
-type HasRoutes = ();
+#[derive(Clone, Copy)]
+struct HasRoutes;
 #[cfg(not(any(feature = "cluster", feature = "client")))]
-type HasRoutes = std::convert::Infallible;
+#[derive(Clone, Copy)]
+enum HasRoutes {}
 
 impl<T> IfRoutes<T> {
     #[cfg(any(feature = "cluster", feature = "client"))]
     pub(super) fn new(value: T) -> Self {
-        Self(value, ())
+        Self(value, HasRoutes)
     }
 
     /// Wraps another value, which this one shows to be possible.
