@@ -806,7 +806,9 @@ impl Consumer {
             .map(drop)
     }
 
-    /// The id of this member in its group. `None` if it is not a member.
+    /// The id of this member in its group.
+    ///
+    /// `None` if it is not a member.
     ///
     /// The member gets a new id if a cluster has removed it because its broker did not respond.
     ///

@@ -885,10 +885,8 @@ fn murmur2(key: &[u8]) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    #[cfg(all(feature = "cluster", feature = "sim"))]
-    use crate::sys::disk::SimDisk;
-    use crate::sys::schedule::Schedule;
-    use crate::{Clock, Maintenance, Record};
+    #[cfg(feature = "cluster")]
+    use crate::{Clock, Maintenance, Record, sys::disk::SimDisk, sys::schedule::Schedule};
 
     // SEMANTICS 25
     #[test]
@@ -912,7 +910,7 @@ mod tests {
         );
     }
 
-    #[cfg(all(feature = "cluster", feature = "sim"))]
+    #[cfg(feature = "cluster")]
     fn shared(disk: &SimDisk) -> Arc<Shared> {
         let schedule = Schedule::new(Clock::system(), Maintenance::Manual, "");
         Shared::new(
@@ -923,7 +921,7 @@ mod tests {
         )
     }
 
-    #[cfg(all(feature = "cluster", feature = "sim"))]
+    #[cfg(feature = "cluster")]
     #[test]
     fn a_log_is_renewed_whenever_the_power_goes() -> Result<()> {
         for changes in 0.. {
