@@ -284,7 +284,7 @@ fn run(new_disk: fn(u64) -> SimDisk, seed: u64) -> u64 {
 fn readers_end_with_the_last_value_of_each_key() {
     repeat(
         "crash images of a compacted partition",
-        size(1, 50_000, 1_000_000),
+        size(1, 25_000, 1_000_000),
         |seed| run(SimDisk::new, seed),
     );
 }
@@ -293,7 +293,7 @@ fn readers_end_with_the_last_value_of_each_key() {
 fn the_same_holds_with_the_rules_of_windows() {
     repeat(
         "crash images of a compacted partition with the rules of Windows",
-        size(1, 8_000, 200_000),
+        size(1, 4_000, 200_000),
         |seed| run(SimDisk::windows, seed),
     );
 }

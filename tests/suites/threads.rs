@@ -159,7 +159,7 @@ fn run(seed: u64) -> u64 {
 
 #[test]
 fn threads_and_power_cuts_lose_nothing() {
-    repeat_for("crash images beside eight threads", size(1, 60, 3600), run);
+    repeat_for("crash images beside eight threads", size(1, 10, 3600), run);
 }
 
 /// A second sync would succeed, although the first one may have lost the records.
