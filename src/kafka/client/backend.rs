@@ -24,7 +24,7 @@ use crate::storage::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets};
 use crate::storage::settings::TopicOptions;
 use crate::sys::receipt::Receipt;
 use crate::sys::schedule::{Schedule, Work};
-use crate::{Error, ErrorKind, Result};
+use crate::{ErrorKind, Result};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -219,7 +219,7 @@ impl Backend for Client {
 }
 
 #[cfg(any(test, feature = "cluster", feature = "kafka"))]
-fn serves_nobody() -> Error {
+fn serves_nobody() -> crate::Error {
     error!(
         Unsupported,
         "a connected broker cannot serve clients: let them connect to its brokers"
