@@ -1,7 +1,8 @@
 //! Connects to running brokers: those of annals, or of Apache Kafka 4.
 //!
-//! [`Broker::connect`] returns a [`Broker`] without a directory. Its producers, consumers and
-//! transactions are the same types as ever, so a program that outgrows one process changes one line.
+//! [`Broker::connect`](crate::Broker::connect) returns a [`Broker`](crate::Broker) without a
+//! directory. Its producers, consumers and transactions are the same types as ever, so a program that
+//! outgrows one process changes one line.
 //!
 #![doc = example!(server)]
 //! let broker = Broker::connect(&address)?; // was: Broker::open("data")?
