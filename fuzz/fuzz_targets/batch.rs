@@ -134,6 +134,7 @@ fuzz_target!(|input: &[u8]| {
         bytes_max: 1 << 20,
         needs_keys: false,
         timestamps: TimestampSource::Producer,
+        limits: record::ClientLimits::DEFAULT,
         now: Timestamp::from_millis(0),
     };
     match SealedBatch::from_client(batch, &rules) {

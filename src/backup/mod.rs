@@ -32,7 +32,7 @@ use crate::sys::disk::{Directory, RealDirectory};
 
 use crate::broker::topic::{self, UNNAMED, check_name};
 use crate::broker::topology::{DEFINITIONS_TOPIC, Definition, checkpoints_topic};
-use crate::storage::settings::{TopicDefinition, TopicOptions};
+use crate::storage::settings::TopicDefinition;
 use crate::sys::schedule::{self, Maintenance};
 use crate::{Error, ErrorKind, Result};
 use replicas::Replicas;
@@ -195,7 +195,7 @@ struct TopicCopy {
     /// A new topic gets its own name only when it is installed.
     directory_name: String,
     /// The settings in the target. `None`: the topic is new.
-    old_options: Option<TopicOptions>,
+    old_definition: Option<TopicDefinition>,
     partitions: Vec<PartitionCopy>,
 }
 
@@ -237,7 +237,7 @@ impl Backup {
                 let mut copy = TopicCopy {
                     directory: topic.directory,
                     directory_name: name.clone(),
-                    old_options: Some(topic.definition.options),
+                    old_definition: Some(topic.definition.clone()),
                     partitions: Vec::new(),
                 };
                 copy.open_partitions(topic.definition.options.partitions)?;
@@ -429,7 +429,7 @@ impl Backup {
             let copy = TopicCopy {
                 directory: self.target.create_directory(&unnamed)?,
                 directory_name: unnamed,
-                old_options: None,
+                old_definition: None,
                 partitions: Vec::new(),
             };
             self.copies.insert(key.clone(), copy);
@@ -605,7 +605,7 @@ impl Backup {
     /// Frees the space of a backup that has failed. What stays is removed by the next backup.
     fn discard_staged(&self) {
         for copy in self.copies.values() {
-            let _ = match copy.old_options {
+            let _ = match copy.old_definition {
                 Some(_) => copy
                     .partitions
                     .iter()
@@ -645,13 +645,13 @@ impl Backup {
                 .partitions
                 .split_at(topic.definition.options.partitions as usize);
             for partition in used {
-                partition.install(self.was_finished && copy.old_options.is_some())?;
+                partition.install(self.was_finished && copy.old_definition.is_some())?;
                 report.total_bytes += partition.bytes();
             }
             for number in used.len()..used.len() + unused.len() {
                 copy.directory.remove_directory(&number.to_string())?;
             }
-            if !self.was_finished || copy.old_options != Some(topic.definition.options) {
+            if !self.was_finished || copy.old_definition.as_ref() != Some(&topic.definition) {
                 topic::write_file(&*copy.directory, &topic.definition.to_text())?;
                 copy.directory.sync()?;
             }

@@ -12,7 +12,7 @@ use crate::coordinator::{Command, TransactionCommand};
 use crate::sys::receipt::Receipt;
 
 use crate::broker::topic::{PartitionSource, Topic};
-use crate::storage::settings::TopicOptions;
+use crate::storage::settings::TopicDefinition;
 use std::sync::Arc;
 
 /// Finds and changes topics and groups, and opens partitions.
@@ -36,13 +36,7 @@ pub(crate) trait Backend: PartitionSource {
         Ok(())
     }
 
-    fn create_topic(
-        &self,
-        broker: &Broker,
-        name: &str,
-        id: u128,
-        options: TopicOptions,
-    ) -> Result<Topic>;
+    fn create_topic(&self, broker: &Broker, name: &str, topic: TopicDefinition) -> Result<Topic>;
 
     fn alter_topic(&self, broker: &Broker, topic: &Topic, change: Alteration<'_>) -> Result<()>;
 
@@ -149,4 +143,4 @@ pub(crate) trait Backend: PartitionSource {
 }
 
 /// Computes the new options of a topic from its present ones.
-pub(crate) type Alteration<'a> = Box<dyn FnOnce(TopicOptions) -> Result<TopicOptions> + 'a>;
+pub(crate) type Alteration<'a> = Box<dyn FnOnce(&mut TopicDefinition) -> Result<()> + 'a>;

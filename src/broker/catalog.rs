@@ -95,8 +95,13 @@ impl Broker {
         topic.extend_shards(&definition.shards);
         // If this comes again, the topic may have more partitions already.
         let options = options.partitions(options.partitions.max(topic.partition_count()));
-        if options != topic.options() {
-            topic.alter(|_| Ok(options), |_| Ok(()))?;
+        let present = topic.definition();
+        if options != present.options || definition.kafka_configs != present.kafka_configs {
+            let change = |new: &mut TopicDefinition| {
+                (new.options, new.kafka_configs) = (options, definition.kafka_configs.clone());
+                Ok(())
+            };
+            topic.alter(change, |_| Ok(()))?;
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use crate::broker::partition::Partition;
 use crate::broker::topic::{PartitionSource, Removal, Topic};
 use crate::coordinator::TransactionCommand;
 use crate::error::unless;
-use crate::storage::settings::{TopicDefinition, TopicOptions};
+use crate::storage::settings::TopicDefinition;
 use crate::storage::topic_kind::TopicKind;
 use crate::sys::health::Activity;
 use crate::sys::receipt::Receipt;
@@ -27,10 +27,9 @@ impl Backend for Local {
         &self,
         broker: &Broker,
         name: &str,
-        id: u128,
-        options: TopicOptions,
+        definition: TopicDefinition,
     ) -> Result<Topic> {
-        let (directory, definition) = (broker.directory()?, TopicDefinition::new(id, options));
+        let directory = broker.directory()?;
         // No group reads an internal topic.
         if TopicKind::of(name) == TopicKind::Internal {
             return directory.create(name, &definition, Creator::Annals);

@@ -61,7 +61,7 @@ use crate::coordinator::TopicFacts;
 use crate::error::{Reason, unless};
 use crate::record::TopicPartition;
 use crate::storage::log::Shared;
-use crate::storage::settings::TopicOptions;
+use crate::storage::settings::{KafkaConfigs, TopicDefinition, TopicOptions};
 use crate::storage::topic_kind::{OFFSETS_TOPIC, TopicKind};
 use crate::sys::clock::Clock;
 use crate::sys::disk::{Directory, Lock};
@@ -79,7 +79,8 @@ use local::Local;
 use local_transactions::LocalTransactions;
 use parking_lot::Mutex;
 use retention::Sweep;
-use safeguards::{Safeguards, refuse_internal};
+pub(crate) use safeguards::Safeguards;
+use safeguards::refuse_internal;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
@@ -291,12 +292,26 @@ impl Broker {
     /// - `NoSpace`, `Io`: the files cannot be written.
     /// - `Unavailable`, `OutcomeUnknown`: the other brokers of a cluster have not answered in time.
     pub fn create_topic(&self, name: &str, options: TopicOptions) -> Result<Topic> {
+        self.create_configured_topic(name, options, KafkaConfigs::default())
+    }
+
+    /// Creates a topic that also keeps the configs that a Kafka client has set.
+    pub(crate) fn create_configured_topic(
+        &self,
+        name: &str,
+        options: TopicOptions,
+        kafka_configs: KafkaConfigs,
+    ) -> Result<Topic> {
         refuse_internal(name)?;
         // Another spelling of its own names would keep annals from creating those topics.
         refuse_internal(&name.to_ascii_lowercase())?;
         options.check()?;
         let id = self.inner.shared.random.lock().u128(1..);
-        self.backend().create_topic(self, name, id, options)
+        let definition = TopicDefinition {
+            kafka_configs,
+            ..TopicDefinition::new(id, options)
+        };
+        self.backend().create_topic(self, name, definition)
     }
 
     /// Returns the topic, and creates it if there is none.
@@ -427,23 +442,25 @@ impl Broker {
         name: &str,
         change: impl FnOnce(TopicOptions) -> TopicOptions,
     ) -> Result<()> {
-        self.alter(name, change, Safeguards::On)
+        self.alter(name, |it| it.options = change(it.options), Safeguards::On)
     }
 
-    fn alter(
+    /// Changes the options or the configs of a user's topic.
+    pub(crate) fn alter(
         &self,
         name: &str,
-        change: impl FnOnce(TopicOptions) -> TopicOptions,
+        change: impl FnOnce(&mut TopicDefinition),
         safeguards: Safeguards,
     ) -> Result<()> {
         self.check_writable()?;
         refuse_internal(name)?;
         let topic = self.topic(name)?;
         let ensure_harmless = self.safeguard(&topic, safeguards)?;
-        let change = |old| {
-            let new = change(old);
-            new.check()?;
-            ensure_harmless(old, new).map(|()| new)
+        let change = |definition: &mut TopicDefinition| {
+            let old = definition.options;
+            change(definition);
+            definition.options.check()?;
+            ensure_harmless(old, definition.options)
         };
         self.backend().alter_topic(self, &topic, Box::new(change))
     }

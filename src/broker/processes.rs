@@ -6,7 +6,7 @@ use crate::broker::topology::{
     DEFINITIONS_TOPIC, Definition, Topics, Topology, checkpoints_topic, no_process,
 };
 use crate::error::unless;
-use crate::storage::settings::TopicOptions;
+use crate::storage::settings::{TopicDefinition, TopicOptions};
 use crate::{Error, ErrorKind, Result};
 
 impl Topics for Broker {
@@ -25,7 +25,10 @@ impl Topics for Broker {
             return Ok(topic);
         }
         let id = self.inner.shared.random.lock().u128(1..);
-        match self.backend().create_topic(self, name, id, options) {
+        match self
+            .backend()
+            .create_topic(self, name, TopicDefinition::new(id, options))
+        {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => self.topic(name),
             created => created,
         }
@@ -98,7 +101,10 @@ impl Broker {
         change: impl Fn(TopicOptions) -> TopicOptions,
     ) -> Result<()> {
         while change(topic.options()) != topic.options() {
-            let change = |old| Ok(change(old));
+            let change = |definition: &mut TopicDefinition| {
+                definition.options = change(definition.options);
+                Ok(())
+            };
             // After a conflict, this broker has the options of the other one.
             let altered = self.backend().alter_topic(self, topic, Box::new(change));
             unless(ErrorKind::Conflict, altered)?;

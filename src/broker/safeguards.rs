@@ -9,8 +9,12 @@ use crate::{Cause, ErrorKind, Result};
 
 /// Whether a change is checked for what it would break.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Safeguards {
+pub(crate) enum Safeguards {
     On,
+    /// Only stream processes are protected. Kafka's clients expect that all else is allowed, and
+    /// have no way to insist.
+    #[cfg(feature = "kafka")]
+    ForProcesses,
     Off,
 }
 
@@ -28,7 +32,7 @@ impl Broker {
         name: &str,
         change: impl FnOnce(TopicOptions) -> TopicOptions,
     ) -> Result<()> {
-        self.alter(name, change, Safeguards::Off)
+        self.alter(name, |it| it.options = change(it.options), Safeguards::Off)
     }
 
     /// Like [`delete_topic`](Self::delete_topic), also if a process reads it or sends to it.
@@ -48,7 +52,7 @@ impl Broker {
     ) -> Result<impl Fn(TopicOptions, TopicOptions) -> Result<()> + use<>> {
         let name = topic.name().to_owned();
         let mut readers = Vec::new();
-        if safeguards == Safeguards::On {
+        if safeguards != Safeguards::Off {
             readers = self
                 .processes_where(|process| process.is_stateful && process.inputs.contains(&name))?;
         }
@@ -60,7 +64,8 @@ impl Broker {
             let is_compacted =
                 old.compaction != Compaction::Off && new.compaction != Compaction::Off;
             let grows = new.partitions > old.partitions;
-            let harm = if grows && !readers.is_empty() {
+            let separates_states = grows && !readers.is_empty();
+            let harm = if separates_states {
                 format!(
                     "more partitions would separate the keys of {name} from their states in {}",
                     list_processes(&readers)
@@ -80,6 +85,10 @@ impl Broker {
             } else {
                 return Ok(());
             };
+            if safeguards != Safeguards::On && !separates_states {
+                tracing::warn!(harm, "a Kafka client changes a compacted topic");
+                return Ok(());
+            }
             let remedy = "To insist, call `force_alter_topic`";
             Err(Cause::Safeguard { harm, remedy }.into())
         })

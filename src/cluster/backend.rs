@@ -15,7 +15,7 @@ use crate::cluster::types::{
 use crate::coordinator;
 use crate::record::{BatchProducer, SealedBatch};
 use crate::storage::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets};
-use crate::storage::settings::{TopicDefinition, TopicOptions};
+use crate::storage::settings::TopicDefinition;
 use crate::sys::receipt::Receipt;
 use crate::{ErrorKind, Result};
 use parking_lot::Mutex;
@@ -189,12 +189,11 @@ impl Backend for Handle {
         &self,
         broker: &Broker,
         name: &str,
-        id: u128,
-        options: TopicOptions,
+        mut topic: TopicDefinition,
     ) -> Result<Topic> {
         // The other brokers can only rename such a file. This one can still refuse the topic.
         broker.ensure_no_foreign_file(name)?;
-        let mut topic = TopicDefinition::new(id, options);
+        let (id, options) = (topic.id, topic.options);
         self.spread_partitions(&mut topic, 0)?;
         let command = Command::CreateTopic {
             name: name.into(),
@@ -217,10 +216,8 @@ impl Backend for Handle {
 
     fn alter_topic(&self, _: &Broker, topic: &Topic, change: Alteration<'_>) -> Result<()> {
         let seen = topic.definition();
-        let mut new = TopicDefinition {
-            options: change(seen.options)?,
-            ..seen.clone()
-        };
+        let mut new = seen.clone();
+        change(&mut new)?;
         self.spread_partitions(&mut new, seen.options.partitions)?;
         let added = seen.options.partitions..new.options.partitions;
         self.prepare_partitions(topic.name(), topic.id(), added)?;

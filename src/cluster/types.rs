@@ -27,7 +27,7 @@ use std::fmt;
 /// of a command, a setting or a rule raises this number, and uses the addition only when the
 /// cluster has reached that level. The level of a cluster rises when all its brokers support a
 /// higher one, and never falls.
-pub(crate) const LEVEL: u32 = 6;
+pub(crate) const LEVEL: u32 = 7;
 
 /// From this level on, partitions drop the duplicates among the results of stream processes.
 pub(crate) const PROCESSES_LEVEL: u32 = 2;
@@ -50,6 +50,8 @@ pub(crate) const TOPIC_STEPS_LEVEL: u32 = 5;
 pub(crate) const USERS_LEVEL: u32 = 5;
 /// From this level on, there is the command `Barrier`.
 const BARRIER_LEVEL: u32 = 6;
+/// From this level on, a topic keeps the configs that Kafka's clients have set.
+const KAFKA_CONFIGS_LEVEL: u32 = 7;
 
 /// The level from which all brokers know a command.
 ///
@@ -59,9 +61,13 @@ const BARRIER_LEVEL: u32 = 6;
 pub(crate) fn level_of(command: &Command) -> Result<u32> {
     Ok(match command {
         Command::CreateTopic { settings, .. } | Command::AlterTopic { settings, .. } => {
-            let options = parse_settings(settings)?.options;
-            let used = TopicSetting::ALL.iter().filter(|it| it.is_set(&options));
-            used.map(|setting| setting.level).max().unwrap_or(0)
+            let topic = parse_settings(settings)?;
+            let used = TopicSetting::ALL
+                .iter()
+                .filter(|it| it.is_set(&topic.options));
+            let of_configs = (!topic.kafka_configs.is_empty()).then_some(KAFKA_CONFIGS_LEVEL);
+            let levels = used.map(|setting| setting.level).chain(of_configs);
+            levels.max().unwrap_or(0)
         }
         Command::Barrier => BARRIER_LEVEL,
         Command::AddShards { .. } | Command::StartShard { .. } | Command::SetRack { .. } => {

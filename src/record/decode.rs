@@ -88,6 +88,12 @@ pub(super) fn summarize_records(batch: BatchRef<'_>, records: &[u8]) -> Option<R
     decoder.is_at_end(batch, records.len()).then_some(summary)
 }
 
+/// The timestamps of the uncompressed `records` of a batch.
+pub(super) fn timestamps(batch: BatchRef<'_>, records: &[u8]) -> impl Iterator<Item = Timestamp> {
+    let mut decoder = Decoder::new(batch, records, 0);
+    (0..batch.count()).map_while(move |_| Some(decoder.next()?.timestamp))
+}
+
 /// The indexes of the records without a key, among the uncompressed `records` of a batch.
 pub(super) fn keyless_records(batch: BatchRef<'_>, records: &[u8]) -> impl Iterator<Item = usize> {
     let mut decoder = Decoder::new(batch, records, 0);

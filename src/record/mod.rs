@@ -36,7 +36,7 @@ pub(crate) use compression::RECORDS_LEN_MAX;
 pub(crate) use decode::Entry;
 pub(crate) use owned::record_accessors;
 pub use owned::{OwnedRecord, OwnedRecordIter};
-pub(crate) use sealed::{BatchRules, Condition, SealedBatch};
+pub(crate) use sealed::{BatchRules, ClientLimits, Condition, SealedBatch};
 pub use transaction::Isolation;
 
 pub(crate) use transaction::{AbortedTransaction, Marker, Outcome, TransactionStep};

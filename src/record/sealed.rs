@@ -6,13 +6,33 @@ use super::batch::{
     FRAME_LEN, LEADER_EPOCH, LENGTH, MAGIC, MAX_TIMESTAMP, PRODUCER_EPOCH, PRODUCER_ID,
     TRANSACTIONAL, VERSION, put, seal,
 };
-use super::decode::{keyless_records, summarize_records};
+use super::decode::{keyless_records, summarize_records, timestamps};
 use super::{Batch, Compression, Marker, Record, Timestamp, TimestampSource};
 use crate::error::Reason;
 use crate::{Error, ErrorKind, Result};
 
-/// A client's timestamps may be this far in the future, in milliseconds. It is Kafka's default.
-const TIMESTAMP_LEAD_MAX: i64 = 3_600_000;
+/// The limits of a topic that apply only to Kafka's clients.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClientLimits {
+    /// This applies in addition to the topic's `batch_bytes_max`, which cannot be as small.
+    pub(crate) bytes_max: usize,
+    /// How many milliseconds a timestamp may be after the broker's time.
+    pub(crate) timestamp_after_max: i64,
+    /// How many milliseconds a timestamp may be before the broker's time.
+    pub(crate) timestamp_before_max: i64,
+}
+
+impl ClientLimits {
+    /// Those of Kafka.
+    pub(crate) const DEFAULT: Self = Self {
+        bytes_max: usize::MAX,
+        timestamp_after_max: 3_600_000,
+        timestamp_before_max: i64::MAX,
+    };
+}
+
+/// The timestamp of a record whose client has given it none.
+const NO_TIMESTAMP: Timestamp = Timestamp::from_millis(-1);
 
 /// What a topic requires of a client's batch.
 #[derive(Clone, Copy, Debug)]
@@ -21,6 +41,7 @@ pub(crate) struct BatchRules {
     pub(crate) bytes_max: usize,
     pub(crate) needs_keys: bool,
     pub(crate) timestamps: TimestampSource,
+    pub(crate) limits: ClientLimits,
     /// The time of day.
     pub(crate) now: Timestamp,
 }
@@ -91,7 +112,11 @@ impl SealedBatch {
         }
         let (attributes, max_timestamp) = match rules.timestamps {
             TimestampSource::Producer => {
-                check_timestamp(summary.max_timestamp, rules.now)?;
+                check_timestamp(summary.max_timestamp, rules)?;
+                // Few topics have this limit, so it is not worth a part of the summary.
+                if rules.limits.timestamp_before_max != i64::MAX {
+                    timestamps(batch, &records).try_for_each(|it| check_timestamp(it, rules))?;
+                }
                 // Some clients leave this field empty, and lookups by time rely on it.
                 (batch.attributes(), summary.max_timestamp)
             }
@@ -290,11 +315,11 @@ fn check_envelope<'a>(bytes: &'a [u8], rules: &BatchRules) -> Result<BatchRef<'a
 }
 
 fn check_len(len: usize, rules: &BatchRules) -> Result<()> {
-    let len_max = rules.bytes_max;
+    let len_max = rules.bytes_max.min(rules.limits.bytes_max);
     if len > len_max {
         let error = error!(
             TooLarge,
-            "the batch has {len} bytes: batch_bytes_max is {len_max}"
+            "the batch has {len} bytes: the topic takes at most {len_max} (max.message.bytes)"
         );
         return Err(error.because(Reason::BatchTooLarge));
     }
@@ -332,13 +357,20 @@ fn check_header(batch: BatchRef<'_>) -> Result<()> {
     }
 }
 
-fn check_timestamp(latest: Timestamp, now: Timestamp) -> Result<()> {
-    if latest.as_millis() <= now.as_millis().saturating_add(TIMESTAMP_LEAD_MAX) {
+fn check_timestamp(timestamp: Timestamp, rules: &BatchRules) -> Result<()> {
+    let (now, limits) = (rules.now, rules.limits);
+    let (side, limit) = match timestamp > now {
+        true => ("after", limits.timestamp_after_max),
+        false => ("before", limits.timestamp_before_max),
+    };
+    let distance = timestamp.as_millis().abs_diff(now.as_millis());
+    if i64::try_from(distance).unwrap_or(i64::MAX) <= limit || timestamp == NO_TIMESTAMP {
         return Ok(());
     }
     let error = error!(
         InvalidInput,
-        "a record has the timestamp {latest}, more than an hour after the broker's time {now}"
+        "a record has the timestamp {timestamp}, and the broker's time is {now}: \
+         message.timestamp.{side}.max.ms is {limit}"
     );
     Err(error.because(Reason::InvalidTimestamp))
 }

@@ -101,7 +101,7 @@ pub fn replace_settings(name: &str, setting: &str, value: &str) -> AlterConfigsR
 }
 
 /// The settings that count as set for this topic, in the order of their names.
-fn own_settings(client: &mut Client, name: &str) -> String {
+pub fn own_settings(client: &mut Client, name: &str) -> String {
     let configs = client.call(4, describe(2, name)).results.remove(0).configs;
     let own = configs.into_iter().filter(|it| it.config_source == 1);
     let own: BTreeMap<_, _> = own.map(|it| (it.name.to_string(), it.value)).collect();
@@ -183,7 +183,7 @@ fn topics_are_created_grown_and_deleted() {
         (create("a/b", 1, &[]), 17),
         (create("other", 1, &[("colour", "blue")]), 40),
         (create("other", 1, &[("retention.ms", "soon")]), 40),
-        (create("other", 1, &[("max.message.bytes", "1")]), 40),
+        (create("other", 1, &[("max.message.bytes", "-1")]), 40),
         (
             create("other", 1, &[("min.cleanable.dirty.ratio", "1.5")]),
             40,
@@ -191,7 +191,8 @@ fn topics_are_created_grown_and_deleted() {
         (create("other", 1, &[("min.insync.replicas", "0")]), 40),
         (create("other", 1, &[("compression.type", "brotli")]), 40),
         (create("orders", 1, &[("min.insync.replicas", "2")]), 36),
-        (create("other", 1, &[("flush.ms", "999")]), 40),
+        (create("other", 1, &[("flush.messages", "0")]), 40),
+        (create("other", 1, &[("remote.storage.enable", "true")]), 40),
         (create("other", 1, &[("flush.ms", "soon")]), 40),
         (create("orders", 1, &[("flush.ms", "5000")]), 36),
     ] {
@@ -248,17 +249,19 @@ fn settings_are_changed_all_or_not_at_all() {
         let code = client.call(1, alter("orders", changes)).responses[0].error_code;
         (code, own_settings(&mut client, "orders"))
     };
-    let set = [(0, "retention.ms", "5000"), (0, "min.insync.replicas", "1")];
-    assert_eq!(change(&set), (0, "retention.ms=5000".into()));
+    assert_eq!(
+        change(&[(0, "retention.ms", "5000")]),
+        (0, "retention.ms=5000".into())
+    );
     let half_wrong = [(1, "retention.ms", ""), (0, "segment.ms", "x")];
     assert_eq!(change(&half_wrong), (40, "retention.ms=5000".into()));
     let appended = change(&[(2, "cleanup.policy", "compact")]);
     assert_eq!(
         appended.1,
-        "cleanup.policy=compact,delete retention.ms=5000"
+        "cleanup.policy=delete,compact retention.ms=5000"
     );
     let subtracted = change(&[(3, "cleanup.policy", "delete")]);
-    assert_eq!(subtracted.1, "cleanup.policy=compact");
+    assert_eq!(subtracted.1, "cleanup.policy=compact retention.ms=5000");
 
     client.call(
         2,

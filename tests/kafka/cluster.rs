@@ -136,6 +136,19 @@ impl Three {
 }
 
 #[test]
+fn each_broker_has_the_settings_that_a_client_has_set() {
+    let three = Three::start(3);
+    let hint = admin::alter("orders", &[(0, "preallocate", "true")]);
+    assert_eq!(three.client(1).call(1, hint).responses[0].error_code, 0);
+    for number in 1..=3 {
+        wait_for("the setting", || {
+            let settings = admin::own_settings(&mut three.client(number), "orders");
+            (settings == "preallocate=true").then_some(())
+        });
+    }
+}
+
+#[test]
 fn any_broker_sends_clients_to_the_leader() {
     let three = Three::start(3);
     let ports: Vec<_> = three

@@ -14,6 +14,7 @@ mod groups;
 mod records;
 mod rights;
 mod security;
+mod settings;
 mod shares;
 #[path = "../support/mod.rs"]
 mod support;

@@ -8,10 +8,14 @@ use kafka_wire::*;
 use std::io::Write;
 
 /// These requests tell and change nothing that a right protects.
-const NEED_NO_RIGHT: [&str; 5] = [
+const NEED_NO_RIGHT: [&str; 9] = [
     "ApiVersionsRequest",
+    "CreateDelegationTokenRequest",
     "DescribeClusterRequest",
+    "DescribeDelegationTokenRequest",
+    "ExpireDelegationTokenRequest",
     "FindCoordinatorRequest",
+    "RenewDelegationTokenRequest",
     "SaslAuthenticateRequest",
     "SaslHandshakeRequest",
 ];

@@ -251,6 +251,17 @@ pub fn visit_all(fixture: &Fixture, open: &Fixture) -> Vec<Visit> {
     tour.visit(|_, _| rights::create((rights::TOPIC, "wages"), "bob", rights::DENY, rights::ALL));
     tour.visit(|_, _| rights::describe(None));
     tour.visit(|_, _| rights::delete("wages"));
+    tour.visit_default::<CreateDelegationTokenRequest>();
+    tour.visit_default::<RenewDelegationTokenRequest>();
+    tour.visit_default::<ExpireDelegationTokenRequest>();
+    tour.visit_default::<DescribeDelegationTokenRequest>();
+    tour.visit_default::<DescribeClientQuotasRequest>();
+    tour.visit(|_, _| {
+        message!(AlterClientQuotasRequest {
+            entries: vec![Default::default()]
+        })
+    });
+    tour.visit_default::<UpdateFeaturesRequest>();
     assert_eq!(tour.left, BTreeMap::new(), "these APIs need a visit");
     tour.visits
 }

@@ -25,8 +25,8 @@ pub(crate) use state_log::{Change, Form, StateLog, with_repair_advice};
 use crate::broker::replication::Done;
 use crate::error::unless;
 use crate::record::{
-    AsRecord, Batch, Compression, Isolation, Record, RecordRef, Records, SealedBatch, Timestamp,
-    TopicPartition,
+    AsRecord, Batch, ClientLimits, Compression, Isolation, Record, RecordRef, Records, SealedBatch,
+    Timestamp, TopicPartition,
 };
 use crate::storage::log::{
     FetchLimits, Fetched, LiveSettings, Log, OffsetQuery, Offsets, ProducerDescription,
@@ -970,9 +970,9 @@ impl Partition {
 #[allow(dead_code, reason = "only servers use it")]
 impl Partition {
     /// Checks the bytes that a Kafka client has sent for this partition.
-    pub(crate) fn seal(&self, bytes: &[u8]) -> Result<SealedBatch> {
+    pub(crate) fn seal(&self, bytes: &[u8], limits: ClientLimits) -> Result<SealedBatch> {
         let now = self.shared().schedule.clock.timestamp();
-        self.live_settings().seal(self.id(), bytes, now)
+        self.live_settings().seal(self.id(), bytes, limits, now)
     }
 
     /// Appends a batch that is complete. Only the receipt reports an error: no flush repeats it.

@@ -59,7 +59,7 @@ pub(crate) enum Removal {
 /// The file with id and settings.
 const FILE: &str = "topic";
 const NEW_FILE: &str = "topic-new";
-const FILE_LEN_MAX: u64 = 4096;
+const FILE_LEN_MAX: u64 = 16 << 10;
 /// No topic gets this id.
 const UNKNOWN_ID: u128 = 0;
 
@@ -87,9 +87,8 @@ struct Inner {
     shared: Arc<Shared>,
     /// Held while the settings change on the disk.
     changing: Mutex<()>,
-    options: Mutex<TopicOptions>,
-    /// It changes before `options`, so that it has all partitions.
-    shards: Mutex<ShardMap>,
+    /// Its shards may reach beyond the partitions: see [`Topic::extend_shards`].
+    definition: Mutex<TopicDefinition>,
     partition_count: AtomicU32,
     /// This process has synced the topic's directory, so the settings and the partitions survive a
     /// power cut. A killed process may have changed them without a sync.
@@ -248,23 +247,18 @@ impl Topic {
 
     fn new(
         name: &str,
-        TopicDefinition {
-            id,
-            options,
-            shards,
-        }: TopicDefinition,
+        definition: TopicDefinition,
         directory: Option<Arc<dyn Directory>>,
         shared: &Arc<Shared>,
     ) -> Self {
         let inner = Inner {
             name: name.into(),
-            id,
+            id: definition.id,
             directory,
             shared: shared.clone(),
             changing: Mutex::default(),
-            options: Mutex::new(options),
-            shards: Mutex::new(shards),
-            partition_count: AtomicU32::new(options.partitions),
+            partition_count: AtomicU32::new(definition.options.partitions),
+            definition: Mutex::new(definition),
             has_synced_names: AtomicBool::new(false),
             logs: Mutex::default(),
             replacement: Slot::default(),
@@ -290,34 +284,34 @@ impl Topic {
             return Ok(false);
         };
         self.extend_shards(&found.shards);
-        if found.options != self.options() {
-            self.set_options(found.options);
+        if found != self.definition() {
+            self.set_definition(found);
         }
         Ok(true)
     }
 
-    /// What the file of the topic says.
-    #[cfg(feature = "cluster")]
+    /// All that the file `topic` says.
     pub(crate) fn definition(&self) -> TopicDefinition {
-        self.definition_with(self.options())
+        let mut definition = self.inner.definition.lock().clone();
+        definition.shards = definition.shards.up_to(definition.options.partitions);
+        definition
     }
 
-    fn definition_with(&self, options: TopicOptions) -> TopicDefinition {
-        TopicDefinition {
-            id: self.inner.id,
-            options,
-            shards: self.inner.shards.lock().up_to(options.partitions),
-        }
+    /// The options, and the configs that Kafka's clients have set, at one moment.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn kafka_settings(&self) -> (TopicOptions, crate::storage::settings::KafkaConfigs) {
+        let definition = self.inner.definition.lock();
+        (definition.options, definition.kafka_configs.clone())
     }
 
     /// The shard that has a partition, if the broker is in a cluster.
     pub(crate) fn shard_of(&self, partition: u32) -> u32 {
-        self.inner.shards.lock().shard_of(self.inner.id, partition)
+        self.inner.definition.lock().shard_of(partition)
     }
 
     /// Notes the shards of partitions that are about to be added. An earlier map changes nothing.
     pub(crate) fn extend_shards(&self, shards: &ShardMap) {
-        let mut own = self.inner.shards.lock();
+        let own = &mut self.inner.definition.lock().shards;
         if shards.shard_count() > own.shard_count() {
             own.clone_from(shards);
         }
@@ -373,7 +367,7 @@ impl Topic {
     /// assert_eq!(orders.options().retention, Retention::Bytes(1 << 30));
     #[doc = example!(end)]
     pub fn options(&self) -> TopicOptions {
-        *self.inner.options.lock()
+        self.inner.definition.lock().options
     }
 
     /// The number of partitions. They are numbered from 0.
@@ -581,15 +575,18 @@ impl Topic {
     /// before partitions are added, and once more when the settings are stored.
     pub(crate) fn alter(
         &self,
-        change: impl FnOnce(TopicOptions) -> Result<TopicOptions>,
+        change: impl FnOnce(&mut TopicDefinition) -> Result<()>,
         before_growth: impl Fn(Range<u32>) -> Result<()>,
     ) -> Result<()> {
         let (inner, files) = (&*self.inner, self.directory()?);
         let _changing = inner.changing.lock();
         // If this topic was deleted, the directory may belong to a new one with the same name.
         self.check()?;
-        let old = self.options();
-        let new = change(old)?;
+        let mut definition = inner.definition.lock().clone();
+        let old = definition.options;
+        change(&mut definition)?;
+        let new = definition.options;
+        definition.shards = definition.shards.up_to(new.partitions);
         self.ensure_no_partition_is_removed(old, new)?;
         let old = old.partitions;
         if new.partitions > old {
@@ -599,7 +596,7 @@ impl Topic {
             files.sync()?;
             before_growth(old..new.partitions)?;
         }
-        write_file(&**files, &self.definition_with(new).to_text())?;
+        write_file(&**files, &definition.to_text())?;
         // The new settings apply even if this sync fails, because the next process will find them.
         let synced = files.sync();
         inner
@@ -609,7 +606,7 @@ impl Topic {
             // A group may have begun to read the topic meanwhile.
             let _ = before_growth(old..new.partitions);
         }
-        self.set_options(new);
+        self.set_definition(definition);
         synced
     }
 
@@ -629,9 +626,17 @@ impl Topic {
         Ok(())
     }
 
+    /// Takes the options and the configs. The shards change only by [`Topic::extend_shards`].
+    fn set_definition(&self, new: TopicDefinition) {
+        let mut own = self.inner.definition.lock();
+        (own.options, own.kafka_configs) = (new.options, new.kafka_configs);
+        drop(own);
+        self.set_options(new.options);
+    }
+
     /// Changes the settings in memory, and lets the partitions use them.
     pub(crate) fn set_options(&self, options: TopicOptions) {
-        *self.inner.options.lock() = options;
+        self.inner.definition.lock().options = options;
         let logs = self.open_logs().into_iter().map(Partition::local);
         for partition in logs.chain(self.routed_partitions()) {
             partition.set_settings(self.options());

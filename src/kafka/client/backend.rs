@@ -21,7 +21,7 @@ use crate::kafka::protocol::wire::delete_records_request::{
 use crate::kafka::protocol::wire::{DeleteRecordsRequest, to_i64};
 use crate::record::SealedBatch;
 use crate::storage::log::{FetchLimits, Fetched, Log, OffsetQuery, Offsets};
-use crate::storage::settings::TopicOptions;
+use crate::storage::settings::TopicDefinition;
 use crate::sys::receipt::Receipt;
 use crate::sys::schedule::{Schedule, Work};
 use crate::{ErrorKind, Result};
@@ -116,21 +116,17 @@ impl Backend for Client {
     }
 
     /// The brokers choose the id.
-    fn create_topic(
-        &self,
-        broker: &Broker,
-        name: &str,
-        _: u128,
-        options: TopicOptions,
-    ) -> Result<Topic> {
+    fn create_topic(&self, broker: &Broker, name: &str, topic: TopicDefinition) -> Result<Topic> {
         broker.check()?;
         check_name(name)?;
-        self.topics.create(name, options)
+        self.topics.create(name, topic.options)
     }
 
     fn alter_topic(&self, _: &Broker, topic: &Topic, change: Alteration<'_>) -> Result<()> {
-        let old = topic.options();
-        self.topics.alter(topic, old, change(old)?)
+        let mut definition = topic.definition();
+        let old = definition.options;
+        change(&mut definition)?;
+        self.topics.alter(topic, old, definition.options)
     }
 
     fn delete_topic(&self, broker: &Broker, name: &str) -> Result<()> {

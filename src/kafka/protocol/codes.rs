@@ -63,6 +63,8 @@ pub(crate) const KAFKA_STORAGE_ERROR: i16 = 56;
 pub(crate) const LOG_DIR_NOT_FOUND: i16 = 57;
 pub(crate) const SASL_AUTHENTICATION_FAILED: i16 = 58;
 pub(crate) const UNKNOWN_PRODUCER_ID: i16 = 59;
+pub(crate) const DELEGATION_TOKEN_AUTH_DISABLED: i16 = 61;
+pub(crate) const DELEGATION_TOKEN_REQUEST_NOT_ALLOWED: i16 = 64;
 pub(crate) const NON_EMPTY_GROUP: i16 = 68;
 pub(crate) const GROUP_ID_NOT_FOUND: i16 = 69;
 pub(crate) const FETCH_SESSION_ID_NOT_FOUND: i16 = 70;
@@ -84,6 +86,7 @@ pub(crate) const PRODUCER_FENCED: i16 = 90;
 pub(crate) const RESOURCE_NOT_FOUND: i16 = 91;
 pub(crate) const DUPLICATE_RESOURCE: i16 = 92;
 pub(crate) const UNACCEPTABLE_CREDENTIAL: i16 = 93;
+pub(crate) const INVALID_UPDATE_VERSION: i16 = 95;
 pub(crate) const UNKNOWN_TOPIC_ID: i16 = 100;
 pub(crate) const TRANSACTIONAL_ID_NOT_FOUND: i16 = 105;
 pub(crate) const FENCED_MEMBER_EPOCH: i16 = 110;
@@ -178,7 +181,14 @@ impl From<Error> for Refusal {
         {
             tracing::warn!(%error, "a request of a Kafka client has failed");
         }
-        Self::new(code, error)
+        match error.cause() {
+            // The remedy names a method, which no client has.
+            Some(crate::Cause::Safeguard { harm, .. }) => Self::new(
+                code,
+                format_args!("{harm}. Delete the stream process first"),
+            ),
+            _ => Self::new(code, error),
+        }
     }
 }
 

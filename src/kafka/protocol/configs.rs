@@ -1,8 +1,6 @@
 //! The settings of topics, under Kafka's names.
 
-use crate::kafka::protocol::codes::Answer;
 use crate::kafka::protocol::wire::describe_configs_response::DescribeConfigsResourceResult as Entry;
-use crate::record::Compression;
 use crate::storage::settings::{Compaction, Retention, SettingKind, TopicOptions, TopicSetting};
 use serde_json::Value;
 use std::time::Duration;
@@ -21,8 +19,8 @@ pub(crate) const SOURCE_GROUP: i8 = 8;
 /// The operations of IncrementalAlterConfigs.
 pub(crate) const SET: i8 = 0;
 pub(crate) const DELETE: i8 = 1;
-const APPEND: i8 = 2;
-const SUBTRACT: i8 = 3;
+pub(crate) const APPEND: i8 = 2;
+pub(crate) const SUBTRACT: i8 = 3;
 
 /// An operation, the name of a setting, and a value.
 pub(crate) type Change<'a> = (i8, &'a str, Option<&'a str>);
@@ -38,6 +36,22 @@ pub(crate) enum Type {
     List = 7,
 }
 
+impl Type {
+    /// The form in which Kafka shows a value. `None` if the text is no value of this type.
+    pub(crate) fn normalize(self, text: &str) -> Option<String> {
+        let text = text.trim();
+        Some(match self {
+            Self::Boolean => text.to_lowercase().parse::<bool>().ok()?.to_string(),
+            Self::String => text.to_owned(),
+            Self::Int => text.parse::<i32>().ok()?.to_string(),
+            Self::Long => text.parse::<i64>().ok()?.to_string(),
+            // As in Java, a whole number has a fraction.
+            Self::Double => format!("{:?}", text.parse::<f64>().ok()?),
+            Self::List => Vec::from_iter(items(text)).join(","),
+        })
+    }
+}
+
 /// Kafka's default for how long tombstones stay.
 const DEFAULT_TOMBSTONE_AGE: Duration = Duration::from_secs(86_400);
 
@@ -50,7 +64,6 @@ pub(crate) struct TopicConfig {
     kept: TopicOptions,
     compacts: bool,
     deletes: bool,
-    replica_count: usize,
 }
 
 /// One of Kafka's configs that a topic can change.
@@ -104,7 +117,7 @@ impl Setting {
     }
 
     /// Returns `None` if the text is no valid value.
-    fn set(self, config: &mut TopicConfig, text: &str) -> Option<()> {
+    pub(crate) fn set(self, config: &mut TopicConfig, text: &str) -> Option<()> {
         if let Some(row) = self.row {
             return row.set(&mut config.kept, &parse_value(row, text)?);
         }
@@ -114,8 +127,15 @@ impl Setting {
         items(text).all(is_known).then_some(())
     }
 
+    /// Whether a topic has another value than the `defaults`, and not only as a result of others.
+    pub(crate) fn differs(self, config: &TopicConfig, defaults: &TopicConfig) -> bool {
+        let mut reset = *config;
+        self.copy(&mut reset, defaults);
+        self.get(config) != self.get(&reset) || self.is_derived() && config.kept != reset.kept
+    }
+
     /// Copies the value from another topic. Unlike `get` and `set`, this keeps it unset.
-    fn copy(self, config: &mut TopicConfig, from: &TopicConfig) {
+    pub(crate) fn copy(self, config: &mut TopicConfig, from: &TopicConfig) {
         match self.row {
             Some(row) => row
                 .set(&mut config.kept, &row.get(&from.kept))
@@ -159,94 +179,7 @@ fn parse_value(row: &TopicSetting, text: &str) -> Option<Value> {
     Some(if row.is_clamped { clamped } else { number }.into())
 }
 
-/// A setting of Kafka that a topic cannot change.
-///
-/// A client can set it only to a value that annals satisfies anyway. Nothing is stored then.
-struct FixedSetting {
-    name: &'static str,
-    kind: Type,
-    value: FixedValue,
-    /// What the client can do instead. It is a part of the refusal.
-    advice: &'static str,
-}
-
-/// What annals does, and which other values that satisfies.
-#[derive(Clone, Copy)]
-enum FixedValue {
-    Exactly(&'static str),
-    /// The setting is an upper limit, so annals also keeps any higher one.
-    AtLeast(&'static str),
-    /// The setting only permits something, which annals never does.
-    NeverUsed,
-    /// A write reaches a majority of the replicas, which also satisfies any lower count. As in
-    /// Kafka 4, a count above that of the replicas stands for all of them.
-    Majority,
-}
-
-#[rustfmt::skip]
-const FIXED_SETTINGS: &[FixedSetting] = {
-    use FixedValue::{AtLeast, Exactly, Majority, NeverUsed};
-    const NO_LIMIT: &str = "9223372036854775807";
-    const SYNC: &str = "use acks=all instead, which waits for an fsync";
-    const OMIT: &str = "leave this setting out";
-    const fn row(
-        name: &'static str, kind: Type, value: FixedValue, advice: &'static str,
-    ) -> FixedSetting {
-        FixedSetting { name, kind, value, advice }
-    }
-    &[
-        row("file.delete.delay.ms",            Type::Long,    AtLeast("0"),        OMIT),
-        row("flush.messages",                  Type::Long,    Exactly(NO_LIMIT),   SYNC),
-        row("flush.ms",                        Type::Long,    AtLeast("1000"),     SYNC),
-        row("index.interval.bytes",            Type::Int,     AtLeast("4096"),     OMIT),
-        row("local.retention.bytes",           Type::Long,    Exactly("-2"),       OMIT),
-        row("local.retention.ms",              Type::Long,    Exactly("-2"),       OMIT),
-        row("message.timestamp.after.max.ms",  Type::Long,    Exactly("3600000"),  OMIT),
-        row("message.timestamp.before.max.ms", Type::Long,    Exactly(NO_LIMIT),   OMIT),
-        row("min.insync.replicas",             Type::Int,     Majority,            OMIT),
-        row("preallocate",                     Type::Boolean, Exactly("false"),    OMIT),
-        row("remote.storage.enable",           Type::Boolean, Exactly("false"),    OMIT),
-        row("segment.index.bytes",             Type::Int,     AtLeast("10485760"), OMIT),
-        row("segment.jitter.ms",               Type::Long,    AtLeast("0"),        OMIT),
-        row("unclean.leader.election.enable",  Type::Boolean, NeverUsed,           OMIT),
-    ]
-};
-
-impl FixedSetting {
-    /// The value that describes what annals does.
-    fn value(&self, replica_count: usize) -> String {
-        match self.value {
-            FixedValue::Exactly(value) | FixedValue::AtLeast(value) => value.into(),
-            FixedValue::NeverUsed => "false".into(),
-            FixedValue::Majority => (replica_count / 2 + 1).to_string(),
-        }
-    }
-
-    fn ensure_satisfies(&self, wanted: &str, replica_count: usize) -> Answer<()> {
-        let own = self.value(replica_count);
-        let numbers = wanted.parse::<f64>().ok().zip(own.parse::<f64>().ok());
-        let (is_satisfied, others) = match self.value {
-            FixedValue::Exactly(_) => (wanted.eq_ignore_ascii_case(&own), ""),
-            FixedValue::AtLeast(_) => (numbers.is_some_and(|(it, own)| it >= own), " or more"),
-            FixedValue::NeverUsed => (wanted.to_lowercase().parse::<bool>().is_ok(), " or true"),
-            FixedValue::Majority => {
-                let count = wanted.parse::<usize>().map(|it| it.min(replica_count));
-                let is_reached = count.is_ok_and(|it| (1..=replica_count / 2 + 1).contains(&it));
-                (is_reached, " or less, which is a majority of the replicas")
-            }
-        };
-        if !is_satisfied {
-            let Self { name, advice, .. } = self;
-            refuse!(
-                INVALID_CONFIG,
-                "{name} is {wanted:?}, but annals supports only {own}{others}: {advice}"
-            );
-        }
-        Ok(())
-    }
-}
-
-fn items(list: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn items(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|it| !it.is_empty())
 }
 
@@ -263,19 +196,10 @@ impl TopicConfig {
             kept: options.compaction(compaction),
             compacts,
             deletes: !compacts || options.retention != Retention::Forever,
-            replica_count: 1,
         }
     }
 
-    /// The same topic in a cluster that keeps this many replicas of each partition.
-    pub(crate) fn with_replicas(self, replica_count: usize) -> Self {
-        Self {
-            replica_count,
-            ..self
-        }
-    }
-
-    fn options(&self) -> TopicOptions {
+    pub(crate) fn options(&self) -> TopicOptions {
         let mut options = self.kept;
         if !self.compacts {
             options.compaction = Compaction::Off;
@@ -286,75 +210,9 @@ impl TopicConfig {
         options
     }
 
-    pub(crate) fn to_options(self) -> Answer<TopicOptions> {
-        let options = self.options();
-        options.check()?;
-        if let Some(Err(error)) = options.kafka_compression.map(Compression::codec) {
-            refuse!(INVALID_CONFIG, "{error}");
-        }
-        Ok(options)
-    }
-
-    pub(crate) fn set(&mut self, name: &str, value: Option<&str>) -> Answer<()> {
-        let Some(value) = value.map(str::trim) else {
-            refuse!(INVALID_CONFIG, "{name} needs a value");
-        };
-        if let Some(setting) = find_setting(name)? {
-            let set = setting.set(self, value);
-            return set.ok_or_else(|| refusal!(INVALID_CONFIG, "{name} cannot be {value:?}"));
-        }
-        let fixed = FIXED_SETTINGS.iter().find(|it| it.name == name);
-        let fixed = fixed.expect("`find_setting` has refused any other name");
-        fixed.ensure_satisfies(value, self.replica_count)
-    }
-
-    /// Applies one operation of IncrementalAlterConfigs.
-    pub(crate) fn change(&mut self, change: &Change<'_>, defaults: &Self) -> Answer<()> {
-        let &(operation, name, value) = change;
-        match (operation, find_setting(name)?) {
-            (SET, _) => self.set(name, value),
-            (DELETE, setting) => {
-                setting.inspect(|setting| setting.copy(self, defaults));
-                Ok(())
-            }
-            (APPEND | SUBTRACT, Some(setting)) if setting.kind() == Type::List => {
-                let (present, given) = (setting.get(self), value.unwrap_or_default());
-                let mut list: Vec<_> = items(&present).collect();
-                list.retain(|item| items(given).all(|other| other != *item));
-                if operation == APPEND {
-                    list.extend(items(given));
-                }
-                self.set(name, Some(&list.join(",")))
-            }
-            (APPEND | SUBTRACT, _) => refuse!(INVALID_CONFIG, "{name} is not a list"),
-            _ => refuse!(INVALID_REQUEST, "there is no operation {operation}"),
-        }
-    }
-
-    /// All settings of a topic. Those that differ from `defaults` count as set for this topic.
-    pub(crate) fn describe(
-        options: TopicOptions,
-        defaults: TopicOptions,
-        replica_count: usize,
-    ) -> impl Iterator<Item = Entry> {
-        let (config, defaults) = (Self::of(options), Self::of(defaults));
-        let own = Setting::all().map(move |setting| {
-            // A value that follows from other settings was not set itself.
-            let mut reset = config;
-            setting.copy(&mut reset, &defaults);
-            let value = setting.get(&config);
-            let is_set =
-                value != setting.get(&reset) || setting.is_derived() && config.kept != reset.kept;
-            let source = if is_set { SOURCE_TOPIC } else { SOURCE_DEFAULT };
-            entry(setting.name, setting.kind(), value, source)
-        });
-        let fixed = FIXED_SETTINGS.iter().map(move |fixed| {
-            let value = fixed.value(replica_count);
-            let mut entry = entry(fixed.name, fixed.kind, value, SOURCE_DEFAULT);
-            entry.read_only = true;
-            entry
-        });
-        own.chain(fixed)
+    /// Whether `cleanup.policy` has `delete`.
+    pub(crate) fn deletes(&self) -> bool {
+        self.deletes
     }
 }
 
@@ -403,15 +261,6 @@ impl TopicConfig {
         let is_derived = setting.is_derived() && alone.kept == defaults.kept;
         (!is_derived).then(|| setting.get(&alone))
     }
-}
-
-/// The setting with this name. `None` if it is one of the fixed ones.
-fn find_setting(name: &str) -> Answer<Option<Setting>> {
-    let setting = Setting::find(name);
-    if setting.is_none() && FIXED_SETTINGS.iter().all(|fixed| fixed.name != name) {
-        refuse!(INVALID_CONFIG, "Unknown topic config name: {name}");
-    }
-    Ok(setting)
 }
 
 pub(crate) fn entry(name: &str, kind: Type, value: String, config_source: i8) -> Entry {

@@ -13,7 +13,7 @@ use crate::kafka::server::shares::Principal;
 use crate::kafka::server::wire::{self, *};
 use crate::kafka::server::{
     acls, classic, codes, configs, fetch, groups, heartbeats, metadata, offsets, produce, replicas,
-    sasl, topics, transactions,
+    sasl, topics, transactions, unconfigured,
 };
 use crate::{Error, Result};
 use parking_lot::Mutex;
@@ -173,6 +173,15 @@ const APIS: &[Api] = apis! {
     CreateAclsRequest                    1..=3,  Request, as_sent  => acls::create_acls,
     DescribeAclsRequest                  1..=3,  State,   as_sent  => acls::describe_acls,
     DeleteAclsRequest                    1..=3,  State,   as_sent  => acls::delete_acls,
+
+    // What annals lacks.
+    CreateDelegationTokenRequest         1..=3,  Request, as_sent  => unconfigured::create_token,
+    RenewDelegationTokenRequest          1..=2,  Request, as_sent  => unconfigured::renew_token,
+    ExpireDelegationTokenRequest         1..=2,  Request, as_sent  => unconfigured::expire_token,
+    DescribeDelegationTokenRequest       1..=3,  Request, as_sent  => unconfigured::describe_tokens,
+    DescribeClientQuotasRequest          0..=1,  Request, as_sent  => unconfigured::describe_quotas,
+    AlterClientQuotasRequest             0..=1,  Request, as_sent  => unconfigured::alter_quotas,
+    UpdateFeaturesRequest                0..=2,  Request, as_sent  => unconfigured::update_features,
 };
 
 /// It sets no tagged fields, because librdkafka before 2.2 miscounts those that it does not know.

@@ -21,9 +21,11 @@ use crate::kafka::server::options::KafkaOptions;
 use crate::kafka::server::scram::{Challenge, Hash};
 use crate::kafka::server::shares::{EventLimit, Principal, shorten};
 use crate::kafka::server::stats::Stats;
+use crate::kafka::server::topic_settings::TopicSettings;
 use crate::kafka::server::users::Users;
 use crate::kafka::server::wire::{Endpoint, StrBytes, Uuid};
 use crate::record::RECORDS_LEN_MAX;
+use crate::storage::settings::{KafkaConfigs, TopicOptions};
 use crate::storage::topic_kind::OFFSETS_TOPIC;
 use crate::sys::receipt::Receipt;
 use crate::{Error, Result};
@@ -439,6 +441,12 @@ impl Call {
     pub(crate) fn visible_topic(&self, name: &str) -> Answer<Topic> {
         self.authorize_seeing(Resource::Topic(name))?;
         self.find_topic(name)
+    }
+
+    /// The settings of a topic that stores these options and configs.
+    pub(crate) fn topic_settings(&self, stored: (TopicOptions, KafkaConfigs)) -> TopicSettings {
+        let defaults = self.service().options.topic_defaults;
+        TopicSettings::new(stored, defaults, self.cluster.replica_count())
     }
 
     fn find_topic(&self, name: &str) -> Answer<Topic> {

@@ -1,12 +1,9 @@
 //! Describing and changing the settings of topics, groups and brokers.
-//!
-//! A topic stores its [`TopicOptions`](crate::TopicOptions), and not the texts that a client has
-//! sent. So a client is always told the values that apply.
 
+use crate::broker::Safeguards;
 use crate::coordinator::ensure_group_name;
 use crate::kafka::protocol::configs::{
-    BROKER, Change, DELETE, GROUP, SET, SOURCE_BROKER, Setting, TOPIC, TopicConfig, Type, entry,
-    show_age,
+    BROKER, Change, DELETE, GROUP, SET, SOURCE_BROKER, TOPIC, Type, entry, show_age,
 };
 use crate::kafka::server::access::{Operation, Resource};
 use crate::kafka::server::call::Call;
@@ -24,7 +21,31 @@ use crate::kafka::server::wire::{
     IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse, alter_configs_response,
     incremental_alter_configs_response,
 };
+use crate::storage::settings::TopicDefinition;
 use std::collections::HashSet;
+
+/// The settings of a broker that are the defaults of a topic's settings.
+#[rustfmt::skip]
+const TOPIC_DEFAULTS: &[(&str, &str)] = &[
+    ("compression.type",                    "compression.type"),
+    ("log.cleaner.delete.retention.ms",     "delete.retention.ms"),
+    ("log.cleaner.max.compaction.lag.ms",   "max.compaction.lag.ms"),
+    ("log.cleaner.min.cleanable.ratio",     "min.cleanable.dirty.ratio"),
+    ("log.cleaner.min.compaction.lag.ms",   "min.compaction.lag.ms"),
+    ("log.cleanup.policy",                  "cleanup.policy"),
+    ("log.flush.interval.messages",         "flush.messages"),
+    ("log.flush.interval.ms",               "flush.ms"),
+    ("log.message.timestamp.after.max.ms",  "message.timestamp.after.max.ms"),
+    ("log.message.timestamp.before.max.ms", "message.timestamp.before.max.ms"),
+    ("log.message.timestamp.type",          "message.timestamp.type"),
+    ("log.retention.bytes",                 "retention.bytes"),
+    ("log.retention.ms",                    "retention.ms"),
+    ("log.roll.ms",                         "segment.ms"),
+    ("log.segment.bytes",                   "segment.bytes"),
+    ("message.max.bytes",                   "max.message.bytes"),
+    ("min.insync.replicas",                 "min.insync.replicas"),
+    ("unclean.leader.election.enable",      "unclean.leader.election.enable"),
+];
 
 pub(crate) async fn describe_configs(
     call: Call,
@@ -69,9 +90,10 @@ fn describe_resource(call: &Call, resource: &DescribeConfigsResource) -> Answer<
     let name = resource.resource_name.as_str();
     match resource.resource_type {
         TOPIC => {
-            let options = call.topic(name, Operation::DescribeConfigs)?.options();
-            let defaults = call.service().options.topic_defaults;
-            Ok(TopicConfig::describe(options, defaults, call.cluster().replica_count()).collect())
+            let stored = call
+                .topic(name, Operation::DescribeConfigs)?
+                .kafka_settings();
+            Ok(call.topic_settings(stored).describe().collect())
         }
         GROUP => {
             call.authorize(Operation::DescribeConfigs, Resource::Group(name))?;
@@ -107,7 +129,8 @@ fn describe_broker(call: &Call, name: &str) -> Answer<Vec<Entry>> {
     };
     let listener = format!("{protocol}://{}", call.session.endpoint);
     let creates_topics = options.missing_topics == MissingTopics::Create;
-    let defaults = TopicConfig::of(options.topic_defaults);
+    let retention = options.topic_defaults.retention.age();
+    let retention_hours = retention.map_or("-1".into(), |it| (it.as_secs() / 3600).to_string());
     #[rustfmt::skip]
     let own = [
         ("advertised.listeners",       Type::List,    listener),
@@ -115,6 +138,8 @@ fn describe_broker(call: &Call, name: &str) -> Answer<Vec<Entry>> {
         ("broker.id",                  Type::Int,     number.clone()),
         ("connections.max.idle.ms",    Type::Long,    show_age(options.idle_max)),
         ("default.replication.factor", Type::Int,     cluster.replica_count().to_string()),
+        ("delete.topic.enable",        Type::Boolean, true.to_string()),
+        ("log.retention.hours",        Type::Int,     retention_hours),
         ("max.connections",            Type::Int,     options.connections_max.to_string()),
         ("node.id",                    Type::Int,     number),
         ("num.partitions",             Type::Int,     options.topic_defaults.partitions.to_string()),
@@ -122,24 +147,19 @@ fn describe_broker(call: &Call, name: &str) -> Answer<Vec<Entry>> {
         ("socket.request.max.bytes",   Type::Int,     options.request_bytes_max.to_string()),
     ];
     // The defaults for topics, which Kafka Streams reads here.
-    let of_topics = [
-        ("log.cleanup.policy", "cleanup.policy"),
-        ("log.message.timestamp.type", "message.timestamp.type"),
-        ("log.retention.bytes", "retention.bytes"),
-        ("log.retention.ms", "retention.ms"),
-        ("log.segment.bytes", "segment.bytes"),
-        ("message.max.bytes", "max.message.bytes"),
-    ];
-    let of_topics = of_topics.into_iter().filter_map(|(name, in_topics)| {
-        let setting = Setting::find(in_topics)?;
-        Some((name, setting.kind(), setting.get(&defaults)))
+    let new_topic = call.topic_settings((options.topic_defaults, Default::default()));
+    let of_topics = new_topic.describe().filter_map(|mut entry| {
+        let (name, _) = TOPIC_DEFAULTS.iter().find(|it| it.1 == &*entry.name)?;
+        (entry.name, entry.config_source) = ((*name).into(), SOURCE_BROKER);
+        entry.read_only = true;
+        Some(entry)
     });
     let describe = |(name, kind, value)| {
         let mut entry = entry(name, kind, value, SOURCE_BROKER);
         entry.read_only = true;
         entry
     };
-    Ok(own.into_iter().chain(of_topics).map(describe).collect())
+    Ok(own.into_iter().map(describe).chain(of_topics).collect())
 }
 
 /// Settings that the request leaves out get their defaults.
@@ -263,28 +283,26 @@ impl Alteration<'_> {
 
     fn apply_to_topic(&self, call: &Call, name: &str) -> Answer<()> {
         let topic = call.topic(name, Operation::AlterConfigs)?;
-        let defaults = TopicConfig::of(call.service().options.topic_defaults);
-        let change = |old| {
-            let mut config = TopicConfig::of(old).with_replicas(call.cluster().replica_count());
-            for setting in Setting::all().filter(|_| self.resets_others) {
-                config.change(&(DELETE, setting.name, None), &defaults)?;
+        let change = |stored| {
+            let mut settings = call.topic_settings(stored);
+            if self.resets_others {
+                settings.reset_all();
             }
             for change in &self.changes {
-                config.change(change, &defaults)?;
+                settings.change(change)?;
             }
-            config.to_options()
+            settings.to_stored()
         };
         if self.is_validation {
-            return change(topic.options()).map(drop);
+            return change(topic.kafka_settings()).map(drop);
         }
         // The changes are applied inside the call, so that no concurrent change is lost.
         let mut changed = Ok(());
-        call.broker().alter_topic(name, |old| {
-            change(old).unwrap_or_else(|refusal| {
-                changed = Err(refusal);
-                old
-            })
-        })?;
+        let alter = |topic: &mut TopicDefinition| {
+            let new = change((topic.options, topic.kafka_configs.clone()));
+            changed = new.map(|new| (topic.options, topic.kafka_configs) = new);
+        };
+        call.broker().alter(name, alter, Safeguards::ForProcesses)?;
         changed.inspect(|()| call.audit("has changed the settings of a topic", name))
     }
 }

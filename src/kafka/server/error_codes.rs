@@ -84,4 +84,11 @@ error_codes! {
     CreateAclsResponse: results.error_code;
     DescribeAclsResponse: error_code;
     DeleteAclsResponse: filter_results.error_code, filter_results.matching_acls.error_code;
+    CreateDelegationTokenResponse: error_code;
+    RenewDelegationTokenResponse: error_code;
+    ExpireDelegationTokenResponse: error_code;
+    DescribeDelegationTokenResponse: error_code;
+    DescribeClientQuotasResponse: error_code;
+    AlterClientQuotasResponse: entries.error_code;
+    UpdateFeaturesResponse: error_code;
 }

@@ -104,7 +104,8 @@ fn find_or_create(call: &Call, request: &MetadataRequest, name: &str) -> Answer<
         return found;
     }
     call.authorize(Operation::Create, Resource::Topic(name))?;
-    topics::create(call, name, options.topic_defaults).or_else(|refusal| match refusal.code {
+    let settings = (options.topic_defaults, Default::default());
+    topics::create(call, name, settings).or_else(|refusal| match refusal.code {
         codes::TOPIC_ALREADY_EXISTS => call.visible_topic(name),
         codes::NOT_LEADER_OR_FOLLOWER | codes::REQUEST_TIMED_OUT => {
             refuse!(

@@ -6,12 +6,12 @@
 //     connection    one socket: frames in, frames out, and their timeouts
 //     apis          the table of API keys, and a request on its way to a response
 //     transactions  groups  offsets  heartbeats  classic
-//     produce  fetch  metadata  topics  replicas  configs  sasl  acls
+//     produce  fetch  metadata  topics  replicas  configs  sasl  acls  unconfigured
 //                   one `async fn` for each API. They know no socket and need no runtime
 //     coordination  the way of such a function to the coordinator of the groups
 //     quotas        what such a function claims before it makes something grow
 //     call          what such a function can use: the broker, the client, permissions, a timeout
-//     leaders  options  gate  ledger  users  group_settings
+//     leaders  options  gate  ledger  users  group_settings  topic_settings
 //     stored  listener  acl  access  tls  memory  partition_lists  error_codes  socket  gaps  stats
 //     shares
 
@@ -52,8 +52,10 @@ mod socket;
 mod stats;
 mod stored;
 mod tls;
+mod topic_settings;
 mod topics;
 mod transactions;
+mod unconfigured;
 mod users;
 
 use crate::kafka::protocol::{codes, scram, wire};

@@ -7,6 +7,7 @@ use crate::kafka::server::codes::{self, Answer, outcome};
 use crate::kafka::server::gaps::NumberedBatch;
 use crate::kafka::server::memory::Reservation;
 use crate::kafka::server::scram::secret_bytes;
+use crate::kafka::server::topic_settings::ProduceRules;
 use crate::kafka::server::transactions::{init_transactional_id, transaction_of};
 
 use crate::broker::partition::{Condition, Partition};
@@ -168,8 +169,10 @@ fn begin_append(
     data: &PartitionProduceData,
     deadline: Instant,
 ) -> Answer<Append> {
-    let options = topic.options();
+    let rules = ProduceRules::of(&topic);
+    let options = rules.options;
     let mut durability = match request.acks {
+        ACKS_NONE | ACKS_LEADER | ACKS_ALL if rules.is_flushed => Durability::Durable,
         ACKS_NONE | ACKS_LEADER => Durability::Written,
         ACKS_ALL => options.durability,
         acks => refuse!(INVALID_REQUIRED_ACKS, "acks is {acks}: expected 0, 1 or -1"),
@@ -184,7 +187,7 @@ fn begin_append(
     let (partition, _) = call.cluster().open(&topic, data.index, -1)?;
     partition.wait_for_queue_room(deadline.saturating_duration_since(Instant::now()))?;
     let reservation = reserve_decompression(call, bytes)?;
-    let mut batch = partition.seal(bytes)?;
+    let mut batch = partition.seal(bytes, rules.limits)?;
     drop(reservation);
     batch.must_continue = maybe_early.is_some();
     let mut condition = Condition::None;

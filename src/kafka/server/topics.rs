@@ -1,7 +1,7 @@
 //! Creating and deleting topics, adding partitions, and deleting records.
 
+use crate::broker::Safeguards;
 use crate::broker::topic::Topic;
-use crate::kafka::protocol::configs::TopicConfig;
 use crate::kafka::server::access::{Operation, Resource};
 use crate::kafka::server::call::Call;
 use crate::kafka::server::codes::{Answer, code, outcome};
@@ -24,7 +24,7 @@ use crate::kafka::server::wire::{
     StrBytes, Uuid, to_i32, to_i64, to_uuid,
 };
 use crate::storage::log::OffsetQuery;
-use crate::storage::settings::TopicOptions;
+use crate::storage::settings::{KafkaConfigs, TopicDefinition, TopicOptions};
 use crate::sys::receipt::Durability;
 use std::collections::{BTreeSet, HashMap};
 
@@ -82,19 +82,19 @@ fn create_topic(
     let defaults = call.service().options.topic_defaults;
     let partitions = partition_count(cluster, wanted)?.unwrap_or(defaults.partitions);
     let replica_count = cluster.replica_count();
-    let mut config = TopicConfig::of(defaults.partitions(partitions)).with_replicas(replica_count);
+    let mut settings = call.topic_settings((defaults.partitions(partitions), Default::default()));
     for setting in &wanted.configs {
-        config.set(&setting.name, setting.value.as_deref())?;
+        settings.set(&setting.name, setting.value.as_deref())?;
     }
-    let options = config.to_options()?;
+    let stored = settings.to_stored()?;
     let topic_id = if request.validate_only {
         call.broker().check_new_topic(name)?;
         ensure_topic_size(call, partitions)?;
         Uuid::ZERO
     } else {
-        to_uuid(create(call, name, options)?.id())
+        to_uuid(create(call, name, stored)?.id())
     };
-    let configs = TopicConfig::describe(options, defaults, replica_count).map(|entry| {
+    let configs = settings.describe().map(|entry| {
         message!(CreatableTopicConfigs {
             name: entry.name,
             value: entry.value,
@@ -111,11 +111,17 @@ fn create_topic(
 }
 
 /// Creates a topic for a client that has the permission.
-pub(crate) fn create(call: &Call, name: &str, options: TopicOptions) -> Answer<Topic> {
+pub(crate) fn create(
+    call: &Call,
+    name: &str,
+    (options, configs): (TopicOptions, KafkaConfigs),
+) -> Answer<Topic> {
     // A claim for a topic that exists would change its owner.
     call.broker().check_new_topic(name)?;
     let _claims = claim_partitions(call, name, 0, options.partitions)?;
-    let topic = call.broker().create_topic(name, options)?;
+    let topic = call
+        .broker()
+        .create_configured_topic(name, options, configs)?;
     call.audit("has created a topic", name);
     Ok(topic)
 }
@@ -260,13 +266,13 @@ fn grow_topic(
             check_assignment(cluster, &assignment.broker_ids)?;
         }
     }
-    let grow = |options: TopicOptions| options.partitions(count);
-    grow(topic.options()).check()?;
+    topic.options().partitions(count).check()?;
     if request.validate_only {
         return ensure_topic_size(call, count);
     }
     let _claims = claim_partitions(call, topic.name(), present, count)?;
-    call.broker().alter_topic(topic.name(), grow)?;
+    let grow = |topic: &mut TopicDefinition| topic.options.partitions = count;
+    (call.broker()).alter(topic.name(), grow, Safeguards::ForProcesses)?;
     call.audit("has added partitions to a topic", topic.name());
     Ok(())
 }
@@ -278,6 +284,7 @@ pub(crate) async fn delete_records(
     let mut response = DeleteRecordsResponse::default();
     for wanted in request.topics {
         let topic = call.topic(&wanted.name, Operation::Delete);
+        let topic = topic.and_then(|topic| ensure_deletes(&call, &topic).map(|()| topic));
         let mut partitions = Vec::new();
         for wanted in &wanted.partitions {
             let start = match &topic {
@@ -296,6 +303,14 @@ pub(crate) async fn delete_records(
         }));
     }
     response
+}
+
+/// As in Kafka, a client cannot delete the last values of keys unless the policy allows that.
+fn ensure_deletes(call: &Call, topic: &Topic) -> Answer<()> {
+    if !call.topic_settings(topic.kafka_settings()).deletes() {
+        refuse!(POLICY_VIOLATION, "cleanup.policy does not have `delete`");
+    }
+    Ok(())
 }
 
 /// Returns the new start of the log.

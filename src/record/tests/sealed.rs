@@ -5,6 +5,7 @@ const RULES: BatchRules = BatchRules {
     bytes_max: 1 << 20,
     needs_keys: false,
     timestamps: TimestampSource::Producer,
+    limits: ClientLimits::DEFAULT,
     now: Timestamp::from_millis(NOW),
 };
 

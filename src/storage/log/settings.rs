@@ -2,8 +2,8 @@
 
 use crate::error::Reason;
 use crate::record::{
-    Batch, BatchRules, Compression, FRAME_LEN, SealedBatch, Timestamp, TimestampSource,
-    TopicPartition,
+    Batch, BatchRules, ClientLimits, Compression, FRAME_LEN, SealedBatch, Timestamp,
+    TimestampSource, TopicPartition,
 };
 use crate::storage::settings::{Compaction, TopicOptions};
 use crate::storage::topic_kind::TopicKind;
@@ -103,6 +103,7 @@ impl LiveSettings {
         &self,
         id: &TopicPartition,
         bytes: &[u8],
+        limits: ClientLimits,
         now: Timestamp,
     ) -> Result<SealedBatch> {
         if TopicKind::of(&id.topic) == TopicKind::Internal {
@@ -112,6 +113,7 @@ impl LiveSettings {
             bytes_max: self.batch_bytes_max(),
             needs_keys: self.needs_keys(),
             timestamps: self.timestamps(),
+            limits,
             now,
         };
         let sealed = SealedBatch::from_client(bytes, &rules)?;

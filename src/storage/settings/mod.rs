@@ -15,6 +15,8 @@ use crate::storage::shard_map::ShardMap;
 use crate::sys::receipt::Durability;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 const DEFAULT_SEGMENT_BYTES: u64 = 64 << 20;
@@ -101,6 +103,9 @@ impl Default for TopicOptions {
 impl TopicOptions {
     /// The largest number of partitions that a topic can have.
     pub const PARTITIONS_MAX: u32 = 100_000;
+
+    /// The smallest value of `batch_bytes_max`.
+    pub(crate) const BATCH_BYTES_MIN: u32 = 1 << 10;
 
     /// The default options: one partition, records kept for ever, and durable appends.
     ///
@@ -376,11 +381,17 @@ impl TopicOptions {
     }
 }
 
+/// The configs that Kafka's clients have set for a topic, as texts under Kafka's names.
+///
+/// Only the Kafka server interprets them. Where they contradict the options, the options count.
+pub(crate) type KafkaConfigs = Arc<BTreeMap<String, String>>;
+
 /// All that the file `topic` says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TopicDefinition {
     pub(crate) id: u128,
     pub(crate) options: TopicOptions,
+    pub(crate) kafka_configs: KafkaConfigs,
     /// A broker that works alone keeps this for the cluster that it may found.
     pub(crate) shards: ShardMap,
 }
@@ -390,6 +401,7 @@ impl TopicDefinition {
         Self {
             id,
             options,
+            kafka_configs: KafkaConfigs::default(),
             shards: ShardMap::default(),
         }
     }
@@ -410,6 +422,7 @@ impl TopicDefinition {
         let stored = StoredTopic {
             id: format!("{:032x}", self.id),
             settings: self.options,
+            kafka_configs: self.kafka_configs.clone(),
             shard_counts: self.shards.clone(),
         };
         let json = serde_json::to_string_pretty(&stored).expect("numbers and names fit into JSON");
@@ -455,6 +468,7 @@ impl TopicDefinition {
         Ok(Self {
             id,
             options,
+            kafka_configs: stored.kafka_configs,
             shards,
         })
     }
@@ -614,6 +628,8 @@ struct StoredTopic {
     id: String,
     #[serde(serialize_with = "write_settings", deserialize_with = "read_settings")]
     settings: TopicOptions,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    kafka_configs: KafkaConfigs,
     #[serde(default, skip_serializing_if = "ShardMap::is_initial")]
     shard_counts: ShardMap,
 }

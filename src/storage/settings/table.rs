@@ -133,8 +133,8 @@ const SETTINGS: &[TopicSetting] = rows! {
     batch_bytes_max: Bytes, level 0 {
         name: "batch_bytes_max", option: Some("batch-bytes-max"), label: "Largest batch",
         meaning: "Larger batches are refused, and so are larger records",
-        range: 1 << 10..=64 << 20,
-        kafka: Some("max.message.bytes"),
+        range: TopicOptions::BATCH_BYTES_MIN as u64..=64 << 20,
+        kafka: Some("max.message.bytes"), is_clamped: true,
     }
     retention.age: Millis, level 0 {
         name: "retention_ms", label: "Retention time", unset: Some("forever"),

@@ -132,7 +132,9 @@ fn a_batch_passes_unchanged_through_a_broker_without_a_replica() {
             unreachable!()
         };
         let log = world.partition(target, "orders");
-        let sealed = log.seal(&batch).unwrap();
+        let sealed = log
+            .seal(&batch, crate::record::ClientLimits::DEFAULT)
+            .unwrap();
         let stored = log.append_sealed(sealed, Durability::Durable, Condition::None);
         assert_eq!(stored.await.unwrap().offset(), 1);
         let fetched = log.fetch(2, FetchLimits::about(1)).await.unwrap();
