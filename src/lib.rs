@@ -90,6 +90,7 @@
 //! - [`Compression`] (the feature `compression`, or `gzip`, `snappy`, `lz4` and `zstd` alone):
 //!   Kafka's codecs for batches.
 //! - `kafka` (a feature): a server, so that Kafka's clients can use a broker.
+//! - `testing` (a feature): a Kafka in memory for one test, with faults on command.
 //! - `client` (a feature): `Broker::connect`, the same handles for running brokers or for Kafka.
 //! - `cluster` (a feature): brokers that replicate records, so that one of them can fail.
 //! - [`disk`] and [`Clock`]: the disk and the time, which a test can replace. The simulated disk
@@ -148,6 +149,8 @@ pub mod streams;
 #[path = "../tests/support/mod.rs"]
 mod support;
 mod sys;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod topic_partition;
 mod transaction;
 
@@ -208,4 +211,7 @@ mod pages {
     #[cfg(feature = "kafka")]
     #[doc = include_str!("../docs/server.md")]
     struct Server;
+    #[cfg(all(feature = "cluster", feature = "testing"))]
+    #[doc = include_str!("../docs/testing.md")]
+    struct Testing;
 }

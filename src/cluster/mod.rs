@@ -579,6 +579,27 @@ impl Cluster {
         detach::detach(directory, others)
     }
 
+    /// Stops this broker from handing a shard to its preferred leader.
+    #[cfg(feature = "testing")]
+    pub(crate) fn keep_leader(&self, shard: u32) -> Result<()> {
+        if let Some(shard) = node(&self.node)?.shards.get(shard) {
+            (shard.keeps_leader).store(true, std::sync::atomic::Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Hands a shard to a broker that is not `absent`, if this broker leads it.
+    #[cfg(feature = "testing")]
+    pub(crate) fn hand_shard_over(&self, shard: u32, absent: BTreeSet<u32>) -> Result<()> {
+        let shard = node(&self.node)?.shards.get(shard);
+        self.run(async move {
+            if let Some(shard) = shard {
+                shard.hand_over(&absent).await;
+            }
+            Ok(())
+        })
+    }
+
     /// Checks the options, and makes the transport.
     fn node_options(&self) -> Result<NodeOptions> {
         let timing = Timing::new(self.round_trip_max)?;

@@ -66,6 +66,8 @@ pub(crate) struct Shard {
     /// Set while this replica is about to be deleted, and ignores Raft messages. See
     /// `Replicas::leave`.
     pub(crate) is_silent: AtomicBool,
+    /// Set when somebody has chosen the leader, so that the preferred one does not take over.
+    pub(crate) keeps_leader: AtomicBool,
     /// The replicas that have asked this leader to add them.
     pub(crate) joining: Mutex<BTreeMap<u64, BrokerInfo>>,
     pub(super) catch_up: Arc<CatchUp>,
@@ -254,6 +256,7 @@ impl Shard {
             context: context.clone(),
             is_ready,
             is_silent: AtomicBool::new(false),
+            keeps_leader: AtomicBool::new(false),
             joining: Mutex::default(),
             catch_up: Arc::new(catch_up),
             incoming_snapshot: IncomingSnapshot::default(),
@@ -821,7 +824,7 @@ impl Shard {
         };
         // A leader that is no voter hands over to any voter, so that it can leave.
         let has_vote = self.members().voter_ids().any(|voter| voter == self.id);
-        if is_preferred || !has_vote {
+        if is_preferred && !self.keeps_leader.load(Ordering::Acquire) || !has_vote {
             let trigger = self.raft.trigger();
             trigger.transfer_leader(node).await.map_err(fatal)?;
         }

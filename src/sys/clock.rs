@@ -42,16 +42,25 @@ pub struct Clock {
 
 #[derive(Clone, Copy, Debug)]
 struct ManualTime {
-    /// The time that has passed since the clock was made.
-    now: Duration,
-    /// What the time of day was, or would have been, when `now` was zero.
+    /// The time that the program has let pass.
+    advanced: Duration,
+    /// Set if the system's time passes as well.
+    runs_since: Option<Instant>,
+    /// What the time of day was, or would have been, when the clock was made.
     start: Timestamp,
+}
+
+impl ManualTime {
+    fn now(&self) -> Duration {
+        let running = self.runs_since.map_or(Duration::ZERO, |it| it.elapsed());
+        self.advanced.saturating_add(running)
+    }
 }
 
 #[cold]
 fn manual_timestamp(manual: &Mutex<ManualTime>) -> Timestamp {
-    let ManualTime { now, start } = *manual.lock();
-    start + now
+    let manual = *manual.lock();
+    manual.start + manual.now()
 }
 
 impl Clock {
@@ -80,13 +89,22 @@ impl Clock {
     #[doc = example!(end)]
     pub fn manual(time: Timestamp) -> Self {
         let manual = ManualTime {
-            now: Duration::ZERO,
+            advanced: Duration::ZERO,
+            runs_since: None,
             start: time,
         };
         Self {
             manual: Some(Arc::new(Mutex::new(manual))),
             ..Self::system()
         }
+    }
+
+    /// A clock that runs like that of the system, and that the program can also move.
+    #[cfg(feature = "testing")]
+    pub(crate) fn movable() -> Self {
+        let clock = Self::manual(Timestamp::now());
+        clock.change(|manual| manual.runs_since = Some(Instant::now()));
+        clock
     }
 
     /// Lets records become older by the time of day, also while no program runs.
@@ -138,7 +156,7 @@ impl Clock {
     /// # Panics
     /// If this is the clock of the system.
     pub fn advance(&self, by: Duration) {
-        self.change(|manual| manual.now = manual.now.saturating_add(by));
+        self.change(|manual| manual.advanced = manual.advanced.saturating_add(by));
     }
 
     /// Sets the time of day, as a user or a time server does.
@@ -154,7 +172,7 @@ impl Clock {
     /// # Panics
     /// If this is the clock of the system.
     pub fn set(&self, time: Timestamp) {
-        self.change(|manual| manual.start = time - manual.now);
+        self.change(|manual| manual.start = time - manual.now());
     }
 
     fn change(&self, change: impl FnOnce(&mut ManualTime)) {
@@ -179,7 +197,7 @@ impl Clock {
     pub fn now(&self) -> Duration {
         self.manual
             .as_ref()
-            .map_or_else(|| self.start.elapsed(), |manual| manual.lock().now)
+            .map_or_else(|| self.start.elapsed(), |manual| manual.lock().now())
     }
 
     /// The time of day.
@@ -195,9 +213,14 @@ impl Clock {
             .map_or_else(time_of_day, |manual| manual_timestamp(manual))
     }
 
-    /// Whether a program moves the clock.
-    pub(crate) fn is_manual(&self) -> bool {
-        self.manual.is_some()
+    /// How long a thread sleeps that has nothing to do for `pause`. A clock sends no notification
+    /// when the program moves it, so the thread has to look.
+    pub(crate) fn sleep_for(&self, pause: Duration) -> Duration {
+        match self.manual.as_ref().map(|manual| manual.lock().runs_since) {
+            None => pause,
+            Some(None) => Duration::from_millis(1),
+            Some(Some(_)) => pause.min(Duration::from_millis(20)),
+        }
     }
 }
 

@@ -308,12 +308,7 @@ fn run_thread(schedule: &Weak<Schedule>, receiver: &Receiver<Message>) {
             // `run_due` may have received the message that was meant to wake this thread.
             return;
         }
-        // A manual clock sends no notification when it advances, so poll it.
-        let pause = if schedule.clock.is_manual() {
-            RETRY_DELAY
-        } else {
-            pause
-        };
+        let pause = schedule.clock.sleep_for(pause);
         drop(schedule);
         let mut messages = Select::new();
         messages.recv(receiver);

@@ -9,6 +9,8 @@ mod client;
 mod admin;
 #[cfg(feature = "cluster")]
 mod cluster;
+#[cfg(feature = "testing")]
+mod faults;
 mod frames;
 mod groups;
 mod records;

@@ -27,7 +27,7 @@ const ARE_FILTERED: [&str; 2] = ["ListGroupsRequest", "ListTransactionsRequest"]
 const DENIED: [i16; 4] = [29, 30, 31, 53];
 
 /// The error codes in the `Debug` form of a response, without the one for success.
-fn codes(response: &str) -> Vec<i16> {
+pub fn codes(response: &str) -> Vec<i16> {
     let after_names = response.split("error_code: ").skip(1);
     let numbers = after_names.map(|rest| rest.split([',', ' ']).next().unwrap().parse().unwrap());
     numbers.filter(|code| *code != 0).collect()
@@ -37,7 +37,7 @@ fn codes(response: &str) -> Vec<i16> {
 #[test]
 fn each_request_is_refused_without_its_right() {
     let open = Fixture::new();
-    versions::visit_all(&open, &open);
+    versions::visit_all(open.server.address(), open.server.address());
     let broker = open.broker.clone();
     let state = || (broker.topics().unwrap(), broker.groups().unwrap());
     let before = state();
@@ -46,7 +46,7 @@ fn each_request_is_refused_without_its_right() {
         server: options.bind(&broker, "127.0.0.1:0").unwrap(),
         broker: broker.clone(),
     };
-    for visit in versions::visit_all(&closed, &open) {
+    for visit in versions::visit_all(closed.server.address(), open.server.address()) {
         let (name, response) = (visit.request_name, &visit.response);
         let codes = codes(response);
         if ARE_FILTERED.contains(&name) {

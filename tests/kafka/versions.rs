@@ -8,10 +8,11 @@ use crate::{Fixture, admin, groups, rights};
 use kafka_wire::*;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::net::SocketAddr;
 
 /// Sends each version of an API, and removes it from the advertised ones.
-struct Tour<'a> {
-    fixture: &'a Fixture,
+struct Tour {
+    address: SocketAddr,
     left: BTreeMap<i16, (i16, i16)>,
     visits: Vec<Visit>,
 }
@@ -24,13 +25,13 @@ pub struct Visit {
     pub response: String,
 }
 
-impl Tour<'_> {
+impl Tour {
     /// `request` gets the version, and the name of a topic that exists or of one that does not.
     fn visit<R: RequestResponsePair<Response: Debug>>(&mut self, request: impl Fn(i16, &str) -> R) {
         let (first, last) = self.left.remove(&R::API_KEY.value()).unwrap();
         for version in first.max(R::SUPPORTED_VERSIONS.min().value())..=last {
             for name in ["orders", "no such topic"] {
-                let response = self.fixture.client().call(version, request(version, name));
+                let response = Client::connect(self.address).call(version, request(version, name));
                 self.visits.push(Visit {
                     request_name: R::NAME,
                     version,
@@ -49,18 +50,18 @@ impl Tour<'_> {
 #[test]
 fn each_advertised_version_is_answered() {
     let fixture = Fixture::new();
-    visit_all(&fixture, &fixture);
+    visit_all(fixture.server.address(), fixture.server.address());
 }
 
-/// Sends each version of each request to `fixture`. `open` has the same broker, and allows all.
-pub fn visit_all(fixture: &Fixture, open: &Fixture) -> Vec<Visit> {
-    let advertised = fixture.client().call(3, ApiVersionsRequest::default());
+/// Sends each version of each request to `address`. The server at `open` describes its topics.
+pub fn visit_all(address: SocketAddr, open: SocketAddr) -> Vec<Visit> {
+    let advertised = Client::connect(open).call(3, ApiVersionsRequest::default());
     let range =
         |api: api_versions_response::ApiVersion| (api.api_key, (api.min_version, api.max_version));
     let left = advertised.api_keys.into_iter().map(range).collect();
-    let id = open.client().topic("orders").topic_id;
+    let id = Client::connect(open).topic("orders").topic_id;
     let mut tour = Tour {
-        fixture,
+        address,
         left,
         visits: Vec::new(),
     };

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 /// The modules of the library from top to bottom. Each may use only itself and those below it. A
 /// module that is not listed counts as a part of its parent.
 const MODULES: &[&str] = &[
+    "testing",
     "http",
     "client",
     "kafka",

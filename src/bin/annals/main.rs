@@ -148,7 +148,8 @@ fn main() -> ExitCode {
 
 /// Prints what happens in the background to standard error, for example a failed compaction.
 fn print_events(arguments: &Arguments) {
-    let default = match arguments.command {
+    let default = match &arguments.command {
+        Command::Serve(options) if options.in_memory.is_chosen => LevelFilter::WARN,
         Command::Serve(_) => LevelFilter::INFO,
         #[cfg(feature = "cluster")]
         Command::Cluster(cluster::Command::Add { .. }) => LevelFilter::INFO,

@@ -72,6 +72,19 @@ struct Api {
     call: fn(Call, Bytes) -> Result<Work>,
 }
 
+impl Api {
+    /// The name in Kafka's protocol guide.
+    fn short_name(&self) -> &'static str {
+        self.name.trim_end_matches("Request")
+    }
+}
+
+/// The names of all requests that the server answers.
+#[cfg(feature = "testing")]
+pub(crate) fn request_names() -> impl Iterator<Item = &'static str> {
+    APIS.iter().map(Api::short_name)
+}
+
 /// What the size of a response follows from, and so which limit it has.
 #[derive(Clone, Copy, PartialEq)]
 enum Size {
@@ -367,7 +380,7 @@ fn decode_and_call<R, F>(
     function: fn(Call, R) -> F,
 ) -> Result<Work>
 where
-    R: RequestResponsePair<Response: ErrorCodes> + 'static,
+    R: RequestResponsePair<Response: ErrorCodes + Send> + 'static,
     F: Future<Output: Into<Reply<R::Response>>> + Send + 'static,
 {
     let version = call.version;
@@ -380,14 +393,28 @@ where
     let mut request = wire::decode(&mut body, version)?;
     limit(&mut request)?;
     let needs = call.needs().clone();
+    #[cfg(feature = "testing")]
+    let exposure = expose(&mut call, R::API_KEY.value());
     let work = function(call, request);
     let correlation_id = header.correlation_id;
-    let encode = move |response: R::Response| {
-        needs.lock().error_codes = response.error_codes();
-        wire::encode_response(&response, version, correlation_id)
-    };
     Ok(Box::pin(async move {
-        match work.await.into() {
+        #[cfg_attr(not(feature = "testing"), allow(unused_mut))]
+        let mut reply: Reply<R::Response> = work.await.into();
+        #[cfg(feature = "testing")]
+        if let Some(exposure) = exposure {
+            if let Reply::Send(response) | Reply::SendAndClose(response, _) = &mut reply {
+                exposure.show_error(response);
+            }
+            let set_deadline = |deadline| needs.lock().deadline = Some(deadline);
+            if let Err(reason) = exposure.hold_back(&set_deadline).await {
+                return Reply::Close(reason);
+            }
+        }
+        let encode = |mut response: R::Response| {
+            needs.lock().error_codes = response.error_codes();
+            wire::encode_response(&response, version, correlation_id)
+        };
+        match reply {
             Reply::Send(response) => encode(response).into(),
             Reply::SendAndClose(response, reason) => match encode(response) {
                 Ok(frame) => Reply::SendAndClose(frame, reason),
@@ -397,6 +424,15 @@ where
             Reply::Close(reason) => Reply::Close(reason),
         }
     }))
+}
+
+/// Lets the faults that a test has injected hit this request.
+#[cfg(feature = "testing")]
+fn expose(call: &mut Call, key: i16) -> Option<Arc<super::faults::Exposure>> {
+    let faults = call.service().options.faults.as_ref()?;
+    let request = APIS.iter().find(|api| api.key == key)?.short_name();
+    call.exposure = Some(faults.expose(request, &call.client_id, call.cluster().this_broker));
+    call.exposure.clone()
 }
 
 impl PendingResponse {
@@ -474,8 +510,7 @@ impl PendingResponse {
         let needs = std::mem::take(&mut *self.needs.lock());
         if let Some(api) = self.api {
             let mut figures = self.session.service.stats.lock();
-            let name = api.name.trim_end_matches("Request");
-            let requests = figures.requests.entry(name).or_default();
+            let requests = figures.requests.entry(api.short_name()).or_default();
             requests.times.add(self.begun.elapsed());
             requests.received_bytes += self.request_len as u64;
             requests.sent_bytes += frame.as_ref().map_or(0, Bytes::len) as u64;

@@ -114,6 +114,9 @@ pub(crate) struct Call {
     pub(crate) version: i16,
     /// The name that the client gives itself.
     pub(crate) client_id: StrBytes,
+    /// Set if a test has injected faults.
+    #[cfg(feature = "testing")]
+    pub(crate) exposure: Option<Arc<super::faults::Exposure>>,
     user: Option<Arc<str>>,
     rules: Rules,
     cluster: ClusterView,
@@ -339,6 +342,8 @@ impl Call {
             session: session.clone(),
             version,
             client_id: StrBytes::default(),
+            #[cfg(feature = "testing")]
+            exposure: None,
             user,
             begun: Instant::now(),
             needs: needs.clone(),
@@ -402,6 +407,10 @@ impl Call {
     }
 
     pub(crate) fn authorize(&self, operation: Operation, resource: Resource<'_>) -> Answer<()> {
+        #[cfg(feature = "testing")]
+        if let Some(exposure) = &self.exposure {
+            exposure.check(resource)?;
+        }
         if self.may(operation, resource) {
             return Ok(());
         }

@@ -1,33 +1,44 @@
-//! Finds the error codes in a response, for the metrics.
+//! Finds the error codes in a response, for the metrics and for faults.
 
 use crate::kafka::server::codes::NONE;
 use crate::kafka::server::wire::*;
 use std::collections::BTreeSet;
 
+/// Where a response has an error code.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Place {
+    /// The code is for the whole request.
+    Top,
+    /// The code is for a topic, a partition, or another part of the request.
+    Part,
+}
+
 pub(crate) trait ErrorCodes {
+    fn visit_codes(&mut self, visit: &mut dyn FnMut(Place, &mut i16));
+
     /// Each code that the response has anywhere, without the one for success.
-    fn error_codes(&self) -> BTreeSet<i16>;
+    fn error_codes(&mut self) -> BTreeSet<i16> {
+        let mut codes = BTreeSet::new();
+        self.visit_codes(&mut |_, code| codes.extend(Some(*code).filter(|it| *it != NONE)));
+        codes
+    }
 }
 
 /// Each path leads through lists to a code.
 macro_rules! error_codes {
     ($($response:ident: $($($field:ident).+),+;)*) => {$(
         impl ErrorCodes for $response {
-            fn error_codes(&self) -> BTreeSet<i16> {
-                let mut codes = BTreeSet::new();
-                $(error_codes!(@add codes self $($field)+);)+
-                codes
+            fn visit_codes(&mut self, visit: &mut dyn FnMut(Place, &mut i16)) {
+                $(error_codes!(@visit visit Top self $($field)+);)+
             }
         }
     )*};
-    (@add $codes:ident $value:ident $code:ident) => {
-        if $value.$code != NONE {
-            $codes.insert($value.$code);
-        }
+    (@visit $visit:ident $place:ident $value:ident $code:ident) => {
+        $visit(Place::$place, &mut $value.$code)
     };
-    (@add $codes:ident $value:ident $list:ident $($rest:ident)+) => {
-        for element in &$value.$list {
-            error_codes!(@add $codes element $($rest)+);
+    (@visit $visit:ident $place:ident $value:ident $list:ident $($rest:ident)+) => {
+        for element in &mut $value.$list {
+            error_codes!(@visit $visit Part element $($rest)+);
         }
     };
 }

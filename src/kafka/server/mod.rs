@@ -11,7 +11,7 @@
 //     coordination  the way of such a function to the coordinator of the groups
 //     quotas        what such a function claims before it makes something grow
 //     call          what such a function can use: the broker, the client, permissions, a timeout
-//     leaders  options  gate  ledger  users  group_settings  topic_settings
+//     leaders  options  gate  ledger  users  group_settings  topic_settings  faults
 //     stored  listener  acl  access  tls  memory  partition_lists  error_codes  socket  gaps  stats
 //     shares
 
@@ -25,6 +25,8 @@ mod configs;
 mod connection;
 mod coordination;
 mod error_codes;
+#[cfg(feature = "testing")]
+mod faults;
 mod fetch;
 mod gaps;
 mod gate;
@@ -63,6 +65,12 @@ use crate::kafka::protocol::{codes, scram, wire};
 pub use access::{Access, Operation, Resource};
 #[cfg(fuzzing)]
 pub use apis::DirectConnection;
+#[cfg(feature = "testing")]
+pub(crate) use apis::request_names;
+#[cfg(feature = "testing")]
+pub(crate) use faults::Faults;
+#[cfg(feature = "testing")]
+pub use faults::RequestFault;
 pub use listener::Listener;
 pub use options::{KafkaOptions, MissingTopics};
 #[cfg(feature = "http")]

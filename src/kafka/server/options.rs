@@ -33,6 +33,9 @@ pub struct KafkaOptions {
     pub(crate) passwords: BTreeMap<String, String>,
     pub(crate) authorizer: Option<Arc<Authorizer>>,
     pub(crate) allows_insecure: bool,
+    pub(crate) allows_fewer_replicas: bool,
+    #[cfg(feature = "testing")]
+    pub(crate) faults: Option<Arc<super::faults::Faults>>,
     pub(crate) request_bytes_max: usize,
     pub(crate) memory_bytes_max: usize,
     pub(crate) connections_max: usize,
@@ -71,6 +74,9 @@ impl Default for KafkaOptions {
             passwords: BTreeMap::new(),
             authorizer: None,
             allows_insecure: false,
+            allows_fewer_replicas: false,
+            #[cfg(feature = "testing")]
+            faults: None,
             request_bytes_max: 100 << 20,
             memory_bytes_max: 512 << 20,
             connections_max: 4096,
@@ -158,6 +164,17 @@ impl KafkaOptions {
     #[must_use]
     pub fn allow_insecure(mut self) -> Self {
         self.allows_insecure = true;
+        self
+    }
+
+    /// Accepts topics that ask for more replicas than there are.
+    ///
+    /// They get as many as all others. So one broker for development can take the topics of
+    /// production. By default, such a topic is refused, as by Kafka.
+    #[doc(alias = "replication.factor")]
+    #[must_use]
+    pub fn allow_fewer_replicas(mut self) -> Self {
+        self.allows_fewer_replicas = true;
         self
     }
 

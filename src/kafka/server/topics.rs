@@ -5,7 +5,6 @@ use crate::broker::topic::Topic;
 use crate::kafka::server::access::{Operation, Resource};
 use crate::kafka::server::call::Call;
 use crate::kafka::server::codes::{Answer, code, outcome};
-use crate::kafka::server::leaders::ClusterView;
 use crate::kafka::server::quotas::{claim_partitions, ensure_topic_size};
 use crate::kafka::server::wire::create_partitions_request::CreatePartitionsTopic;
 use crate::kafka::server::wire::create_partitions_response::CreatePartitionsTopicResult;
@@ -80,7 +79,7 @@ fn create_topic(
         );
     }
     let defaults = call.service().options.topic_defaults;
-    let partitions = partition_count(cluster, wanted)?.unwrap_or(defaults.partitions);
+    let partitions = partition_count(call, wanted)?.unwrap_or(defaults.partitions);
     let replica_count = cluster.replica_count();
     let mut settings = call.topic_settings((defaults.partitions(partitions), Default::default()));
     for setting in &wanted.configs {
@@ -127,7 +126,7 @@ pub(crate) fn create(
 }
 
 /// The count of partitions that a client wants, if it says so. Also checks its wish for replicas.
-fn partition_count(cluster: &ClusterView, wanted: &CreatableTopic) -> Answer<Option<u32>> {
+fn partition_count(call: &Call, wanted: &CreatableTopic) -> Answer<Option<u32>> {
     let (count, replicas) = (wanted.num_partitions, i32::from(wanted.replication_factor));
     if !wanted.assignments.is_empty() {
         if (count, replicas) != (DEFAULT, DEFAULT) {
@@ -145,13 +144,14 @@ fn partition_count(cluster: &ClusterView, wanted: &CreatableTopic) -> Answer<Opt
             );
         }
         for assignment in assignments {
-            check_assignment(cluster, &assignment.broker_ids)?;
+            check_assignment(call, &assignment.broker_ids)?;
         }
         return Ok(Some(assignments.len().try_into().unwrap_or(u32::MAX)));
     }
     // A topic that asks for fewer replicas gets as many as all others.
-    let replicas_max = cluster.replica_count();
-    let is_possible = usize::try_from(replicas).is_ok_and(|it| (1..=replicas_max).contains(&it));
+    let replicas_max = call.cluster().replica_count();
+    let is_granted = |count| count <= replicas_max || call.service().options.allows_fewer_replicas;
+    let is_possible = usize::try_from(replicas).is_ok_and(|it| it > 0 && is_granted(it));
     if replicas != DEFAULT && !is_possible {
         refuse!(
             INVALID_REPLICATION_FACTOR,
@@ -163,8 +163,12 @@ fn partition_count(cluster: &ClusterView, wanted: &CreatableTopic) -> Answer<Opt
 }
 
 /// Clients cannot place replicas. A wish is granted if it holds anyway.
-fn check_assignment(cluster: &ClusterView, wanted: &[i32]) -> Answer<()> {
+fn check_assignment(call: &Call, wanted: &[i32]) -> Answer<()> {
+    let cluster = call.cluster();
     let brokers = cluster.brokers();
+    if wanted.len() > cluster.replica_count() && call.service().options.allows_fewer_replicas {
+        return Ok(());
+    }
     let known = brokers.iter().filter(|it| wanted.contains(it)).count();
     if wanted.is_empty() || known != wanted.len() {
         refuse!(
@@ -261,9 +265,8 @@ fn grow_topic(
                 "expected an assignment for each of the {added} new partitions"
             );
         }
-        let cluster = call.cluster();
         for assignment in assignments {
-            check_assignment(cluster, &assignment.broker_ids)?;
+            check_assignment(call, &assignment.broker_ids)?;
         }
     }
     topic.options().partitions(count).check()?;

@@ -24,6 +24,7 @@ pub struct File {
     pub listen: Option<String>,
     advertise: Option<String>,
     allow_insecure: bool,
+    allow_fewer_replicas: bool,
     create_topics_on_first_use: Option<bool>,
     pub http: Option<SocketAddr>,
     pub metrics: Option<SocketAddr>,
@@ -164,6 +165,7 @@ impl File {
     pub fn concerns_kafka(&self) -> bool {
         self.advertise.is_some()
             || self.allow_insecure
+            || self.allow_fewer_replicas
             || self.create_topics_on_first_use.is_some()
             || !self.topic_defaults.is_empty()
             || self.limits != Limits::default()
@@ -223,6 +225,9 @@ impl File {
         }
         if self.allow_insecure {
             options = options.allow_insecure();
+        }
+        if self.allow_fewer_replicas {
+            options = options.allow_fewer_replicas();
         }
         if self.create_topics_on_first_use == Some(false) {
             options = options.missing_topics(MissingTopics::Refuse);

@@ -1,7 +1,9 @@
 //! `annals serve`: a server for Kafka's clients, a console for the browser, metrics for Prometheus,
 //! and a broker of a cluster.
 
+mod faults;
 pub mod file;
+mod in_memory;
 mod reload;
 mod signals;
 
@@ -50,6 +52,8 @@ pub struct Options {
     #[cfg(feature = "cluster")]
     #[command(flatten)]
     member: Member,
+    #[command(flatten)]
+    pub in_memory: in_memory::Options,
 }
 
 /// The ports of a server, apart from that of its cluster.
@@ -106,6 +110,7 @@ const EXAMPLES: &str = "Examples:
   annals serve
   annals serve --config annals.toml --metrics 0.0.0.0:8471 --must-exist
   annals serve --http 127.0.0.1:8470
+  annals serve --in-memory --brokers 3 --topic orders:6 --faults
   annals serve --cluster 1@10.0.0.1:7400 --peers 10.0.0.2:7400,10.0.0.3:7400 --tls certificates
 
 At SIGTERM or Ctrl-C, the server hands its leaders over, answers the requests that have begun, and
@@ -119,6 +124,9 @@ With --cluster (feature `cluster`), it runs a broker. Start the first ones at th
 a machine of its own. /alive and /ready answer while it waits for the others.";
 
 pub fn run(options: &Options, data: &DataDirectory, out: &mut Output) -> Outcome {
+    if options.in_memory.is_chosen {
+        return in_memory::run(&options.in_memory, &options.listeners, data, out);
+    }
     let mut server = Server::new(&options.listeners, data)?;
     server.must_exist |= options.must_exist;
     #[cfg(feature = "cluster")]
@@ -418,13 +426,7 @@ impl<'a> Server<'a> {
         options: KafkaOptions,
         out: &mut Output,
     ) -> Outcome<KafkaServer> {
-        let server = options
-            .bind(broker, address)
-            .map_err(|error| match error.kind() {
-                ErrorKind::InvalidInput => wrong_settings(error),
-                ErrorKind::InUse | ErrorKind::Io => Failure::new(ADDRESS, error),
-                _ => error.into(),
-            })?;
+        let server = options.bind(broker, address).map_err(bind_failure)?;
         writeln!(out, "kafka://{}", server.address())?;
         for name in self.file.listener_names() {
             let address = server.address_of(name).expect("the options have it");
@@ -432,6 +434,14 @@ impl<'a> Server<'a> {
         }
         out.flush()?;
         Ok(server)
+    }
+}
+
+fn bind_failure(error: annals::Error) -> Failure {
+    match error.kind() {
+        ErrorKind::InvalidInput => wrong_settings(error),
+        ErrorKind::InUse | ErrorKind::Io => Failure::new(ADDRESS, error),
+        _ => error.into(),
     }
 }
 
@@ -509,6 +519,16 @@ impl Running {
 
 /// Starts a thread that serves a console, and prints its address with `path`.
 fn serve_http(console: Console, address: SocketAddr, path: &str, out: &mut Output) -> Outcome {
+    spawn_http(address, path, out, move |listener| console.serve(listener))
+}
+
+/// Starts a thread that runs `serve` on a new listener, and prints its address with `path`.
+fn spawn_http<F: Future<Output: Send + 'static>>(
+    address: SocketAddr,
+    path: &str,
+    out: &mut Output,
+    serve: impl FnOnce(TcpListener) -> F + Send + 'static,
+) -> Outcome {
     let refused = |error| Failure::new(ADDRESS, format_args!("{address}: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
@@ -524,7 +544,7 @@ fn serve_http(console: Console, address: SocketAddr, path: &str, out: &mut Outpu
         listener.local_addr().map_err(refused)?
     )?;
     out.flush()?;
-    let thread = thread::Builder::new().name("annals-console".to_owned());
-    let serve = move || runtime.block_on(console.serve(listener));
+    let thread = thread::Builder::new().name("annals-http".to_owned());
+    let serve = move || runtime.block_on(serve(listener));
     thread.spawn(serve).map(drop).map_err(refused)
 }

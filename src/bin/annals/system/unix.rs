@@ -169,3 +169,19 @@ pub fn on_reload_signal(note: impl Fn() + Send + 'static) -> io::Result<()> {
 pub fn report_ready() -> io::Result<()> {
     sd_notify::notify(&[NotifyState::Ready])
 }
+
+/// The process that has started this one.
+pub struct Parent(u32);
+
+impl Parent {
+    pub fn find() -> Self {
+        Self(std::os::unix::process::parent_id())
+    }
+
+    /// When it ends, this process gets another parent.
+    pub fn wait_for_end(self) {
+        while Self::find().0 == self.0 {
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+}

@@ -183,3 +183,21 @@ pub fn on_reload_signal(_: impl Fn() + Send + 'static) -> io::Result<()> {
 pub fn report_ready() -> io::Result<()> {
     Ok(())
 }
+
+/// The process that has started this one.
+pub struct Parent;
+
+impl Parent {
+    pub fn find() -> Self {
+        Self
+    }
+
+    /// Its end shows only if it has given this process a pipe as its standard input.
+    pub fn wait_for_end(self) {
+        while !is_pipe(io::stdin()) {
+            std::thread::park();
+        }
+        // An error ends the input as well.
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+    }
+}
