@@ -1,6 +1,7 @@
 //! Turns the directory of a broker of a cluster, or a backup of one, into that of a lone broker.
 //!
-//! 1. Each data shard is taken from the directory whose replica of it is furthest ahead.
+//! 1. Each data shard is taken from the directory whose replica of it is furthest ahead. All of that
+//!    replica is read first, so that a damaged one replaces nothing.
 //! 2. The journals of these replicas are replayed into the topics and partitions.
 //! 3. The transactions that are open in a partition get their markers.
 //! 4. The committed offsets move from the catalog to their topic.
@@ -19,7 +20,7 @@ use crate::cluster::catch_up::read_records;
 use crate::cluster::metadata::Metadata;
 use crate::cluster::raft::state_machine::match_topics;
 use crate::cluster::replica_log::{PartitionKey, ReplicaLog};
-use crate::cluster::stored::{CatalogCopy, InShard, StoredReplica};
+use crate::cluster::stored::{CatalogCopy, InShard, StoredReplica, is_backup};
 use crate::cluster::types::parse_settings;
 use crate::coordinator::{
     Committed, CommittedOffset, Offsets, Status, TransactionState, Transactions,
@@ -168,6 +169,9 @@ fn recover(
     let mut catalog = replay_catalog(broker, &own).map_err(|error| with_advice(error, &*own))?;
     let others = others.iter().map(|other| Survivor::open(other, &catalog));
     let others = others.collect::<Result<Vec<_>>>()?;
+    if let Some(newest) = others.iter().max_by_key(|it| it.catalog.catalog_end()) {
+        newest.ensure_catalog_adds_nothing(&catalog)?;
+    }
     let mut newer_shards = vec![BTreeSet::new(); others.len()];
     for shard in 1..=SHARD_COUNT_MAX {
         let ends = others.iter().map(|other| other.catalog.end_of(shard));
@@ -176,6 +180,15 @@ fn recover(
         {
             newer_shards[index].insert(shard);
         }
+    }
+    let mut sources = Vec::new();
+    for (other, shards) in others.iter().zip(&newer_shards) {
+        sources.push((other, shards, other.verify(shards)?));
+    }
+    // The partitions of a backup have only committed records, and maybe more than it can promise.
+    let mut committed_shards = BTreeSet::new();
+    if is_backup(&*own)? {
+        committed_shards.clone_from(&catalog.shards);
     }
     // If the copying is interrupted, the partitions of these shards are incomplete.
     for shard in newer_shards.iter().flatten() {
@@ -189,8 +202,13 @@ fn recover(
         let replayed = logs.replay(&*own, *shard);
         replayed.map_err(|error| with_advice(error, &*own))?;
     }
-    for (other, shards) in others.iter().zip(&newer_shards) {
-        logs.take_shards(other, shards)?;
+    for (other, shards, ends) in &sources {
+        logs.take_shards(other, shards, ends, &committed_shards)?;
+    }
+    for other in &others {
+        if is_backup(&*other.cluster)? {
+            logs.ensure_backup_adds_nothing(other)?;
+        }
     }
 
     let transactions = catalog.transactions();
@@ -328,27 +346,158 @@ impl Survivor {
         if catalog.cluster != own.cluster {
             bail!(Conflict, "{path} belongs to another cluster");
         }
-        if catalog.entry_count() > own.entry_count() {
-            let is_known = |id| {
-                own.state
-                    .iter()
-                    .any(|it| it.catalog.topics.contains_key(id))
-            };
-            let mut topics = catalog.state.iter().flat_map(|it| &it.catalog.topics);
-            if let Some((_, topic)) = topics.find(|(id, _)| !is_known(*id)) {
-                bail!(
-                    Conflict,
-                    "{path} is newer, and has the topic {}, which would be lost: detach that \
-                     directory, and name this one among the others",
-                    topic.name
-                );
-            }
-        }
         Ok(Self {
             directory: directory.clone(),
             cluster,
             catalog,
         })
+    }
+
+    /// Fails if this catalog is newer than `own`, and says something else that matters.
+    fn ensure_catalog_adds_nothing(&self, own: &CatalogCopy) -> Result<()> {
+        if self.catalog.catalog_end() <= own.catalog_end() {
+            return Ok(());
+        }
+        match find_difference(own, &self.catalog)? {
+            Some(difference) => Err(self.is_newer(&difference)),
+            None => Ok(()),
+        }
+    }
+
+    fn is_newer(&self, difference: &str) -> Error {
+        error!(
+            Conflict,
+            "{} is newer, and has {difference}, which would be lost: detach that directory, and \
+             name this one among the others",
+            self.directory.path().display()
+        )
+    }
+
+    /// Calls `visit` with each partition of `shards`, and with its topic.
+    fn for_each_partition(
+        &self,
+        shards: &BTreeSet<u32>,
+        mut visit: impl FnMut(&Topic, u32) -> Result<()>,
+    ) -> Result<()> {
+        let _lock = self.directory.lock()?;
+        let options = BrokerOptions::new().maintenance(Maintenance::Manual);
+        let source = options.open_read_only_in(self.directory.clone())?;
+        for name in source.topics()? {
+            let topic = source.topic(&name)?;
+            let numbers = 0..topic.partition_count();
+            let mut wanted = numbers.filter(|it| shards.contains(&topic.shard_of(*it)));
+            wanted.try_for_each(|number| visit(&topic, number))?;
+        }
+        Ok(())
+    }
+
+    /// Reads the partitions and the journals of `shards`. Returns where each partition ends with the
+    /// records of its journal.
+    fn verify(&self, shards: &BTreeSet<u32>) -> Result<BTreeMap<PartitionKey, u64>> {
+        let mut ends = BTreeMap::new();
+        if shards.is_empty() {
+            return Ok(ends);
+        }
+        let read = |topic: &Topic, number| {
+            let end = verify_log(&ReplicaLog(topic.log(number)?))?;
+            ends.insert((topic.id(), number), end);
+            Ok(())
+        };
+        self.for_each_partition(shards, read).map_err(|error| {
+            let message = format!(
+                "{} is further ahead, but cannot be read. Nothing was taken from it. To go on \
+                 without it, leave it out. The cause: {error}",
+                self.directory.path().display()
+            );
+            let kind = error.kind();
+            error.restate(kind, message)
+        })?;
+        let mut extend = |command: &Command, offset: u64, _| {
+            if let Command::Append {
+                topic_id,
+                partition,
+                batch,
+                ..
+            } = command
+                && let Some(end) = ends.get_mut(&(*topic_id, *partition))
+            {
+                let Some(batch) = BatchRef::verify(batch).filter(|_| offset <= *end) else {
+                    bail!(
+                        Corrupt,
+                        "the journal does not continue a partition at offset {end}"
+                    );
+                };
+                *end = (offset + batch.next_offset() - batch.base_offset()).max(*end);
+            }
+            Ok(())
+        };
+        for &shard in shards {
+            let replayed = StoredReplica::open(&*self.cluster, shard)
+                .and_then(|replica| replica.map(|it| it.replay(&mut extend)).transpose());
+            replayed.map_err(|it| with_advice(it.attach(InShard(shard)), &*self.cluster))?;
+        }
+        Ok(ends)
+    }
+}
+
+/// Describes something that a `newer` catalog has and `own` lacks. Added partitions do not count,
+/// because they come with their records.
+fn find_difference(own: &CatalogCopy, newer: &CatalogCopy) -> Result<Option<String>> {
+    let topics_of = |copy: &CatalogCopy| {
+        let rows = copy.state.iter().flat_map(|state| &state.catalog.topics);
+        Result::<BTreeMap<_, _>>::from_iter(rows.map(|(id, row)| {
+            let topic = parse_settings(&row.settings)?;
+            let settings = (topic.options.partitions(1), topic.kafka_configs);
+            Ok((*id, (row.name.clone(), settings)))
+        }))
+    };
+    let mut own_topics = topics_of(own)?;
+    for (id, (name, settings)) in topics_of(newer)? {
+        match own_topics.remove(&id) {
+            None => return Ok(Some(format!("the topic {name}"))),
+            Some((_, own)) if own != settings => {
+                return Ok(Some(format!("other settings of the topic {name}")));
+            }
+            Some(_) => {}
+        }
+    }
+    if let Some((name, _)) = own_topics.into_values().next() {
+        return Ok(Some(format!("the deletion of the topic {name}")));
+    }
+
+    let [own_transactions, transactions] = [own, newer].map(CatalogCopy::transactions);
+    let own_offsets = committed_offsets(own, &own_transactions);
+    for (name, group) in &committed_offsets(newer, &transactions).groups {
+        let differs = |(partition, new): (_, &Committed)| {
+            let own = own_offsets.get(name, partition);
+            own.map_or(0, |it| it.offset.offset) != new.offset.offset
+        };
+        if group.partitions.iter().any(differs) {
+            return Ok(Some(format!("other offsets of the group {name}")));
+        }
+    }
+    let commits_of = |all: &Transactions| {
+        let commits = all.unfinished().filter(|(_, it)| is_being_committed(it));
+        BTreeSet::from_iter(commits.map(|(id, it)| (id.to_string(), it.number)))
+    };
+    let own_commits = commits_of(&own_transactions);
+    let mut commits = commits_of(&transactions).into_iter();
+    let unknown = commits.find(|commit| !own_commits.contains(commit));
+    Ok(unknown.map(|(id, _)| format!("a commit of the transactional id {id}")))
+}
+
+/// Checks each batch of a log, and returns its end.
+fn verify_log(log: &ReplicaLog) -> Result<u64> {
+    let mut next = log.log_start_offset();
+    loop {
+        let batches = read_records(log, next)?.batches;
+        if batches.is_empty() {
+            return Ok(next);
+        }
+        for (_, batch) in &batches {
+            let damaged = || error!(Corrupt, "{} is damaged at offset {next}", log.id());
+            next = BatchRef::verify(batch).ok_or_else(damaged)?.next_offset();
+        }
     }
 }
 
@@ -456,32 +605,62 @@ impl<'a> Logs<'a> {
         Ok(())
     }
 
-    /// Replaces the partitions of `shards` by those of another directory.
-    fn take_shards(&mut self, other: &Survivor, shards: &BTreeSet<u32>) -> Result<()> {
-        let _lock = other.directory.lock()?;
+    /// Replaces the partitions of `shards` by those of another directory, where they have these
+    /// `ends`. A partition of the `committed_shards` stays if it is longer.
+    fn take_shards(
+        &mut self,
+        other: &Survivor,
+        shards: &BTreeSet<u32>,
+        ends: &BTreeMap<PartitionKey, u64>,
+        committed_shards: &BTreeSet<u32>,
+    ) -> Result<()> {
         self.merge_purges(other.catalog.purges.clone());
-        let options = BrokerOptions::new().maintenance(Maintenance::Manual);
-        let source = options.open_read_only_in(other.directory.clone())?;
-        for topic in self.topics.values() {
-            let found = unless(ErrorKind::NotFound, source.topic(topic.name()))?;
-            let Some(found) = found.filter(|found| found.id() == topic.id()) else {
-                continue;
+        let all_shards = (1..=SHARD_COUNT_MAX).collect();
+        other.for_each_partition(&all_shards, |found, number| {
+            let Some(topic) = self.topics.get(&found.id()).cloned() else {
+                return Ok(());
             };
-            // It may have later partitions there, which are spread over more shards.
-            topic.extend_shards(&found.definition().shards);
-            for number in 0..found.partition_count() {
-                if shards.contains(&found.shard_of(number)) {
-                    self.find(topic.id(), number)?;
-                    copy_log(&ReplicaLog(found.log(number)?), topic, number)?;
-                    self.copied.insert((topic.id(), number));
-                }
+            if number == 0 {
+                // It may have later partitions there, which are spread over more shards.
+                topic.extend_shards(&found.definition().shards);
             }
-        }
+            let key = (topic.id(), number);
+            let Some(&end) = ends.get(&key) else {
+                return Ok(());
+            };
+            let own_end = self
+                .find(topic.id(), number)?
+                .map(|log| log.log_end_offset());
+            if !committed_shards.contains(&found.shard_of(number)) || own_end <= Some(end) {
+                copy_log(&ReplicaLog(found.log(number)?), &topic, number)?;
+            }
+            self.copied.insert(key);
+            Ok(())
+        })?;
         for shard in shards {
             let replayed = self.replay(&*other.cluster, *shard);
             replayed.map_err(|error| with_advice(error, &*other.cluster))?;
         }
         Ok(())
+    }
+
+    /// Fails if a backup has records beyond the end of a partition. One that was made without its
+    /// broker cannot tell how far ahead it is, and so may not have been chosen.
+    fn ensure_backup_adds_nothing(&self, backup: &Survivor) -> Result<()> {
+        backup.for_each_partition(&backup.catalog.shards, |found, number| {
+            let Some(topic) = self.topics.get(&found.id()) else {
+                return Ok(());
+            };
+            let own_end = match number < topic.partition_count() {
+                true => topic.log(number)?.bounds.end(),
+                false => 0,
+            };
+            let log = found.log(number)?;
+            if log.bounds.end() > own_end {
+                return Err(backup.is_newer(&format!("more records in {}", log.id)));
+            }
+            Ok(())
+        })
     }
 
     /// Removes the offsets of topics that are gone, and moves those beyond an end back to it.

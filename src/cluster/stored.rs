@@ -16,7 +16,7 @@ use crate::cluster::raft::log_store::{JOURNAL, decode_entry};
 use crate::cluster::replica_log::PartitionKey;
 use crate::cluster::state::State;
 use crate::cluster::state::catalog::shard_count;
-use crate::cluster::types::{ClusterId, LEVEL, ensure_level};
+use crate::cluster::types::{ClusterId, LEVEL, LogId, ensure_level};
 use crate::coordinator::Transactions;
 use crate::error::unless;
 use crate::storage::log::{Purges, Shared, SharedOptions};
@@ -96,10 +96,7 @@ impl StoredReplica {
         {
             last = last.max(Some(decode_entry(record.value())?.log_id));
         }
-        Ok(last.map_or_else(JournalEnd::default, |last| JournalEnd {
-            term: last.committed_leader_id().term,
-            index: last.index,
-        }))
+        Ok(JournalEnd::at(last))
     }
 
     /// The state at the checkpoint.
@@ -151,6 +148,15 @@ pub(super) struct JournalEnd {
     index: u64,
 }
 
+impl JournalEnd {
+    fn at(last: Option<LogId>) -> Self {
+        last.map_or_else(Self::default, |last| Self {
+            term: last.committed_leader_id().term,
+            index: last.index,
+        })
+    }
+}
+
 /// What a directory knows of its cluster at one moment. A backup has this in place of the replicas.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CatalogCopy {
@@ -162,6 +168,10 @@ pub(crate) struct CatalogCopy {
     /// By data shard. Backups of earlier versions lack this, and count as older than all others.
     #[serde(default)]
     ends: BTreeMap<u32, JournalEnd>,
+    /// By data shard: the partitions have the records of all entries up to here, even after a power
+    /// cut. It is empty in a backup.
+    #[serde(skip)]
+    checkpoints: BTreeMap<u32, JournalEnd>,
     /// Whether this is a backup in which the shards and the catalog were made to fit together.
     pub(super) is_consistent: bool,
     /// In a backup: the purges of tombstones that the shards have allowed. Committed offsets refer
@@ -201,6 +211,8 @@ impl CatalogCopy {
                 } else {
                     copy.shards.insert(shard);
                     copy.ends.insert(shard, replica.end()?);
+                    let checkpoint = JournalEnd::at(replica.checkpoint.applied);
+                    copy.checkpoints.insert(shard, checkpoint);
                 }
                 Ok(())
             };
@@ -230,6 +242,11 @@ impl CatalogCopy {
         // The rename is atomic, and the rest of the directory is removed later.
         directory.rename(&shard.to_string(), &format!("{shard}-removed"))?;
         directory.sync()
+    }
+
+    /// Where the journal of the catalog ends.
+    pub(super) fn catalog_end(&self) -> JournalEnd {
+        JournalEnd::at(self.state.as_ref().and_then(|state| state.applied))
     }
 
     /// How many entries of the catalog's journal this has seen.
@@ -277,12 +294,16 @@ impl CatalogCopy {
             (1..=shard_count(&state.catalog.placement)).all(|it| self.shards.contains(&it))
         };
         self.is_consistent |= has_waited && self.state.as_ref().is_some_and(has_all);
+        if !has_waited {
+            // A backup has no journals, and the later entries may not have reached the partitions.
+            self.ends.append(&mut self.checkpoints);
+        }
         AtomicFile::<Self>::open(directory)?.update(|copy| *copy = self)
     }
 }
 
 /// Whether the directory `~cluster` is that of a backup.
-fn is_backup(directory: &dyn Directory) -> Result<bool> {
+pub(super) fn is_backup(directory: &dyn Directory) -> Result<bool> {
     Ok(directory.names()?.iter().any(|name| name == CATALOG_COPY))
 }
 

@@ -375,6 +375,94 @@ fn a_directory_that_lacks_a_topic_of_a_newer_one_is_not_detached() -> Result<()>
 }
 
 #[test]
+fn a_directory_with_older_settings_or_offsets_is_not_detached() -> Result<()> {
+    type Change = fn(&Broker) -> Result<()>;
+    let changes: [(Change, _); 3] = [
+        (
+            |broker| broker.alter_topic("orders", |it| it.batch_bytes_max(5000)),
+            "other settings of the topic orders",
+        ),
+        (
+            |broker| broker.reset_group_offsets("billing", [(("orders", 0), 9)]),
+            "other offsets of the group billing",
+        ),
+        (
+            |broker| broker.delete_topic("orders"),
+            "the deletion of the topic orders",
+        ),
+    ];
+    let (_network, servers) = three();
+    let broker = &servers[0].broker;
+    fill(broker)?;
+    for (change, expected) in changes {
+        let [old, new] = [7, 8].map(SimDisk::new);
+        broker.backup_in(old.root())?;
+        change(broker)?;
+        broker.backup_in(new.root())?;
+        let refused = Cluster::detach_in(old.root(), &[new.root()]).unwrap_err();
+        assert!(refused.to_string().contains(expected), "{refused}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_damaged_replica_replaces_no_good_one() -> Result<()> {
+    let [_, old, new] = backups_of_three_ages()?;
+    let files = new.files().into_iter();
+    for (path, len) in files.filter(|(path, _)| path.starts_with("/orders/1/")) {
+        if !path.ends_with("state") && len > 500 {
+            new.flip_bit(path, 500, 0)?;
+        }
+    }
+    let refused = Cluster::detach_in(old.root(), &[new.root()]).unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::Corrupt, "{refused}");
+    let report = wait_for("lock", || Cluster::detach_in(old.root(), &[]).ok());
+    assert!(report.partitions.iter().all(|it| it.has_replica));
+    assert_filled(&Broker::options().open_in(old.root())?)
+}
+
+/// Such a backup has the partitions as they are, and none of the records that only the journal has.
+#[test]
+fn a_backup_that_was_made_without_its_broker_loses_no_records_of_another_directory() -> Result<()> {
+    let (_network, mut servers) = three();
+    kill(servers.remove(0));
+    fill(&servers[0].broker)?;
+    assert_eq!(values(&servers[1].broker, "orders").len(), 30);
+    let older = servers[1].disk.after_kill();
+    let log = servers[1].broker.topic("orders")?.partition(0)?;
+    log.append([Record::new("later")]).wait()?;
+    let newer = servers[1].disk.after_kill();
+    let back_up = |disk: &SimDisk| -> Result<SimDisk> {
+        let (viewer, backup) = (
+            Broker::options().open_read_only_in(disk.root())?,
+            SimDisk::new(7),
+        );
+        viewer.backup_in(backup.root()).map(|_| backup)
+    };
+    let count_after = |disk: SimDisk, other: &SimDisk| -> Result<usize> {
+        Cluster::detach_in(disk.root(), &[other.root()])?;
+        Ok(values(&Broker::options().open_in(disk.root())?, "orders").len())
+    };
+
+    // The journal is further ahead, and a power cut has emptied a partition.
+    let after_power_cut = newer.after_kill();
+    let orders = after_power_cut.root().open_directory("orders")?;
+    orders.remove_directory("0")?;
+    orders.create_directory("0")?;
+    let short = back_up(&after_power_cut)?;
+    assert_eq!(count_after(older.after_kill(), &short)?, 30);
+    assert_eq!(count_after(short, &newer)?, 31);
+
+    let long = back_up(&newer)?;
+    match count_after(older.after_kill(), &long) {
+        Ok(count) => assert_eq!(count, 31),
+        Err(refused) => assert!(refused.to_string().contains("more records"), "{refused}"),
+    }
+    assert_eq!(count_after(long, &older)?, 31);
+    Ok(())
+}
+
+#[test]
 fn a_broker_whose_replica_has_stopped_makes_no_backup() -> Result<()> {
     let (_network, servers) = three();
     let orders = servers[0]
