@@ -54,8 +54,9 @@ pub(super) struct Assigned {
     pub(super) must_commit: bool,
     /// The log was truncated here, before `position`, after the group had committed that position.
     pub(super) truncated_at: Option<u64>,
-    /// How often the log had been truncated at the last seek.
-    pub(super) truncations: u64,
+    /// A reset has gone back to committed records, and no transaction has been involved so far. A
+    /// transaction gets this error for the positions, until the program seeks.
+    pub(super) backward_reset: Option<Error>,
     /// A query for the start offset, while the leader has not responded to it.
     lookup: Option<(Partition, Receipt<Offsets>)>,
     /// Reads `log`, and continues after `prefetched`.
@@ -286,7 +287,6 @@ impl Assigned {
         self.truncated_at = None;
         self.progress = Progress::at(position);
         reader.set_truncations(all.truncations);
-        self.truncations = all.truncations;
         (self.position, self.prefetched, self.is_idle) = (position, Records::default(), false);
         self.read_ahead_len = 0;
         Ok(())
@@ -400,15 +400,23 @@ impl Assigned {
                     };
                     let from_offset = self.position;
                     let has_results = options.is_transactional() || self.progress.has_commit();
-                    if reset == Reset::Earliest && has_results {
-                        self.ensure_start_is_ahead(&error)?;
+                    if reset == Reset::Earliest
+                        && let Err(refusal) = self.ensure_start_is_ahead(&error)
+                    {
+                        if has_results {
+                            return Err(refusal);
+                        }
+                        // An earlier process may have committed the offset in a transaction.
+                        let start = self.log.as_ref().map(|log| log.bounds().start);
+                        if self.committed > start {
+                            self.backward_reset = Some(refusal);
+                        }
                     }
                     let earlier = self.progress.clone();
                     self.seek(start)?;
                     if self.position < from_offset {
                         self.keep_unsettled(earlier);
                         self.must_commit = true;
-                        self.unfinished.forget_from(self.position);
                     }
                     self.announce_reset(options, from_offset, &error);
                     if reset == Reset::Latest && options.commits_start() {

@@ -475,7 +475,7 @@ impl Queue {
                         (partition_and_offset(&failed), failed.failure.reason());
                     tracing::warn!(%partition, offset, reason, "a record became a dead letter");
                     if self.is_transactional {
-                        unfinished.set_aside(offset);
+                        unfinished.set_aside(&failed.record.to_ref());
                     }
                 }
                 Err(error) => self.dead_letter_failed(unfinished, failed, error, now),

@@ -644,14 +644,13 @@ impl Consumer {
         if !matches!(start, StartAt::Offset(_)) {
             Partition::refresh_bounds(&assigned.log, Freshness::Recent)?;
         }
-        let (settled, truncations) = (assigned.progress.settled(), assigned.truncations);
+        let settled = assigned.progress.settled();
         if !self.seek_within_transactions(index, start)? {
             return Ok(());
         }
         let assigned = &mut self.partitions[index];
-        // After a truncation, other records may have the offsets of those that have failed.
-        let has_same_records = truncations == assigned.truncations;
-        if self.options.is_transactional() && settled <= assigned.position && has_same_records {
+        assigned.backward_reset = None;
+        if self.options.is_transactional() && settled <= assigned.position {
             assigned.unfinished.reset_after_seek(settled);
         } else {
             assigned.unfinished = Default::default();

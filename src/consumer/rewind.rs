@@ -242,7 +242,9 @@ impl Link {
 
 impl Watcher for Link {
     fn has_records_without_positions(&self) -> bool {
-        self.lock().may_hold_records
+        let state = self.lock();
+        // Until the next poll, the program can repeat the aborted transaction with the same records.
+        state.may_hold_records || state.is_aborted && state.first_poll_at.is_some()
     }
 }
 
@@ -615,6 +617,8 @@ impl Inputs {
             );
         }
         state.refusal.clone().map_or(Ok(()), Err)?;
+        let mut partitions = consumer.partitions.iter();
+        (partitions.find_map(|it| it.backward_reset.clone())).map_or(Ok(()), Err)?;
         let offsets = offsets.map_or_else(|| positions(consumer), Ok)?;
         if state.is_aborted {
             // The positions leave out a partition in doubt, of which the program may have results.

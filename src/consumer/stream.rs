@@ -440,7 +440,7 @@ impl<T> RecordStream<T> {
     fn repeat_earlier_outcome(&mut self, claim: Claim) -> Option<Claim> {
         let record = claim.record();
         let unfinished = self.unfinished_of(&record);
-        match unfinished.and_then(|it| it.earlier(record.offset()).cloned()) {
+        match unfinished.and_then(|it| it.earlier(&record).cloned()) {
             None => return Some(claim),
             Some(Earlier::Failed { failure, .. }) => claim.fail(failure),
             Some(Earlier::SetAside) => claim.ack(),
@@ -489,7 +489,7 @@ impl<T> RecordStream<T> {
         let (partition, offset) = (record.topic_partition(), record.offset());
         tracing::warn!(%partition, offset, "a stream has skipped a record that does not decode");
         if let Some(unfinished) = self.unfinished_of(&record) {
-            unfinished.set_aside(offset);
+            unfinished.set_aside(&record);
         }
         claim.ack();
     }

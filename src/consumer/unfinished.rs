@@ -12,8 +12,9 @@
 
 use super::delivery::{Failure, Outcomes};
 use crate::Receipt;
-use crate::record::OwnedRecord;
+use crate::record::{OwnedRecord, RecordRef};
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -30,8 +31,8 @@ pub(super) struct Unfinished {
     pub(super) dead_letters: Vec<(Failed, Receipt)>,
     /// The first failed record that a stopping stream has left for the next start.
     abandoned: Option<u64>,
-    /// The outcomes of records that an abort may bring back, by their offsets.
-    earlier: BTreeMap<u64, Earlier>,
+    /// The outcomes of records that an abort may bring back.
+    earlier: EarlierOutcomes,
     /// Reads from before an abort, with the indexes of the deliveries that the program may hold.
     outdated: Vec<(Arc<Outcomes>, Vec<usize>)>,
 }
@@ -47,6 +48,42 @@ pub(super) enum Earlier {
         failure: Failure,
         is_reported: bool,
     },
+}
+
+/// By offset, with a hash of each record. After a truncation, another record can have that offset,
+/// and must not get the outcome.
+#[derive(Default)]
+struct EarlierOutcomes(BTreeMap<u64, (u64, Earlier)>);
+
+impl EarlierOutcomes {
+    fn get(&self, record: &RecordRef<'_>) -> Option<&Earlier> {
+        let (hash, earlier) = self.0.get(&record.offset())?;
+        (*hash == hash_of(record)).then_some(earlier)
+    }
+
+    fn insert(&mut self, record: &RecordRef<'_>, earlier: Earlier) {
+        self.0.insert(record.offset(), (hash_of(record), earlier));
+    }
+
+    fn remove(&mut self, record: &RecordRef<'_>) -> Option<Earlier> {
+        let (hash, earlier) = self.0.remove(&record.offset())?;
+        (hash == hash_of(record)).then_some(earlier)
+    }
+}
+
+fn hash_of(record: &RecordRef<'_>) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (
+        record.timestamp(),
+        record.key(),
+        record.value(),
+        record.is_tombstone(),
+    )
+        .hash(&mut hasher);
+    for header in record.headers() {
+        (header.name, header.value).hash(&mut hasher);
+    }
+    hasher.finish()
 }
 
 /// A record that has failed. It is a copy, so that it does not keep a whole read in memory.
@@ -130,7 +167,7 @@ impl Unfinished {
             for (index, failure) in outcomes.take_failures() {
                 outcomes.finish(index);
                 let record = outcomes.records.get(index);
-                let (attempt, is_reported) = match self.earlier.remove(&record.offset()) {
+                let (attempt, is_reported) = match self.earlier.remove(&record) {
                     Some(Earlier::Failed {
                         attempt,
                         is_reported,
@@ -189,8 +226,9 @@ impl Unfinished {
         // Dead letters hold back the position until they are durable.
         rewound.dead_letters = std::mem::take(&mut self.dead_letters);
         for (failed, _) in &rewound.dead_letters {
-            let offset = failed.record.offset();
-            rewound.earlier.insert(offset, Earlier::SetAside);
+            rewound
+                .earlier
+                .insert(&failed.record.to_ref(), Earlier::SetAside);
         }
         let declined = declined.iter().map(|it| (it, it.is_reported));
         for (failed, is_reported) in declined.chain(self.failed().map(|it| (it, true))) {
@@ -199,7 +237,7 @@ impl Unfinished {
                 failure: failed.failure.clone(),
                 is_reported,
             };
-            rewound.earlier.insert(failed.record.offset(), earlier);
+            rewound.earlier.insert(&failed.record.to_ref(), earlier);
         }
         // Watch only the deliveries that are still unfinished. The results of earlier late
         // acknowledgements are in transactions that were aborted too.
@@ -221,7 +259,7 @@ impl Unfinished {
         next.dead_letters = std::mem::take(&mut self.dead_letters);
         for (failed, _) in &next.dead_letters {
             next.earlier
-                .insert(failed.record.offset(), Earlier::SetAside);
+                .insert(&failed.record.to_ref(), Earlier::SetAside);
         }
         *self = next;
     }
@@ -239,22 +277,17 @@ impl Unfinished {
         found
     }
 
-    /// Forgets the outcomes from `offset` on, because other records may get these offsets.
-    pub(super) fn forget_from(&mut self, offset: u64) {
-        self.earlier.split_off(&offset);
+    pub(super) fn earlier(&self, record: &RecordRef<'_>) -> Option<&Earlier> {
+        self.earlier.get(record)
     }
 
-    pub(super) fn earlier(&self, offset: u64) -> Option<&Earlier> {
-        self.earlier.get(&offset)
-    }
-
-    pub(super) fn set_aside(&mut self, offset: u64) {
-        self.earlier.insert(offset, Earlier::SetAside);
+    pub(super) fn set_aside(&mut self, record: &RecordRef<'_>) {
+        self.earlier.insert(record, Earlier::SetAside);
     }
 
     /// Forgets the outcomes of the records before `settled`, which no abort brings back.
     pub(super) fn settle(&mut self, settled: u64) {
-        self.earlier = self.earlier.split_off(&settled);
+        self.earlier.0 = self.earlier.0.split_off(&settled);
     }
 
     /// Gives up a record. No commit passes it, so it comes again after the next start.

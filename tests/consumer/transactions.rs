@@ -1347,3 +1347,88 @@ fn each_consumer_of_a_producer_can_have_its_own_transaction() -> Result<()> {
     assert_eq!(copier.copied(), [0, 1, 2, 3]);
     Ok(())
 }
+
+#[test]
+fn after_a_truncation_only_the_same_record_keeps_its_dead_letter() -> Result<()> {
+    for (cut, seeks, expected) in [
+        (1, false, [0, 11, 12]),
+        (1, true, [0, 11, 12]),
+        (3, true, [0, 2, 11]),
+    ] {
+        let copier = Copier::new(Broker::options().open_in_memory()?, 1, 1)?;
+        // A truncation removes whole batches.
+        for number in 1..4 {
+            append(&copier.source, 0, [number]);
+        }
+        let failed = copier.broker.create_topic("failed", TopicOptions::new())?;
+        let mut producer = copier.producer()?;
+        let options = copier.broker.consumer().group("g").transactional(&producer);
+        let stream = options.events(&copier.source.typed::<u64>())?;
+        let mut stream = stream.dead_letters(&failed);
+        let mut transaction = producer.begin()?;
+        for delivery in stream.iter().take(3) {
+            match delivery? {
+                delivery if *delivery == 1 => delivery.reject("bad"),
+                delivery => delivery.ack(),
+            }
+        }
+        transaction.send_acks(&mut stream)?;
+        drop(transaction);
+
+        copier.source.partition(0)?.truncate(cut)?;
+        append(&copier.source, 0, [11, 12]);
+        if seeks {
+            stream.seek(("t", 0), 0)?;
+        }
+        let next = |_| {
+            let delivery = stream.poll(LONG).unwrap().unwrap();
+            let number = *delivery;
+            delivery.ack();
+            number
+        };
+        assert_eq!([(); 3].map(next), expected);
+    }
+    Ok(())
+}
+
+#[test]
+fn results_without_positions_are_also_refused_the_second_time() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 2)?;
+    let mut producer = copier.producer()?;
+    let mut consumer = copier.member().transactional(&producer).build()?;
+    let records = consumer.poll_now()?;
+    for _ in 0..2 {
+        let refused = copier.begin(&mut producer, &records)?.commit().unwrap_err();
+        assert_eq!(refused.kind(), ErrorKind::Conflict);
+    }
+    let records = consumer.poll_now()?;
+    copier.copy(&mut producer, &consumer, &records)?;
+    assert_eq!(copier.copied(), [0, 1]);
+    Ok(())
+}
+
+#[test]
+fn a_reset_after_a_restart_doubles_no_results() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 1)?;
+    append(&copier.source, 0, [1]);
+    let mut producer = copier.producer()?;
+    let options = copier.member().reset_beyond_end(Reset::Earliest);
+    let mut consumer = options.clone().build()?;
+    let records = consumer.poll_now()?;
+    copier.copy(&mut producer, &consumer, &records)?;
+    consumer.close()?;
+
+    copier.source.partition(0)?.truncate(1)?;
+    append(&copier.source, 0, [7]);
+    let mut consumer = options.build()?;
+    let records = consumer.poll_now()?;
+    let refused = copier.copy(&mut producer, &consumer, &records).unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::OutOfRange);
+    // The poll goes back after the abort, and the program then says where to go on.
+    consumer.poll_now()?;
+    consumer.seek(("t", 0), 1)?;
+    let records = consumer.poll_now()?;
+    copier.copy(&mut producer, &consumer, &records)?;
+    assert_eq!(copier.copied(), [0, 1, 7]);
+    Ok(())
+}
