@@ -950,7 +950,7 @@ impl Broker {
         &self.timer().clock
     }
 
-    #[cfg(feature = "streams")]
+    #[cfg(any(feature = "cluster", feature = "streams"))]
     pub(crate) fn disk_bytes_max(&self) -> u64 {
         self.inner.shared.limits.disk_bytes_max
     }
