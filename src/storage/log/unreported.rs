@@ -60,6 +60,7 @@ impl OpenBatches {
         debug_assert!(before > 0, "no batch was open");
     }
 
+    #[cfg(feature = "streams")]
     pub(crate) fn is_empty(&self) -> bool {
         self.0.load(SeqCst) == 0
     }
