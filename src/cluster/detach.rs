@@ -1,8 +1,11 @@
 //! Turns the directory of a broker of a cluster, or a backup of one, into that of a lone broker.
 //!
-//! 1. Each data shard is taken from the directory whose replica of it is furthest ahead. All of that
-//!    replica is read first, so that a damaged one replaces nothing.
-//! 2. The journals of these replicas are replayed into the topics and partitions.
+//! 1. Each data shard is taken from the broker whose journal of it is furthest ahead. A partition is
+//!    then taken from a backup if it is longer there. All sources are read in full before the first
+//!    partition is replaced.
+//! 2. These journals are replayed into the topics and partitions. A backup has only committed
+//!    records, so a journal that contradicts it is from a leader that was replaced, and is ignored
+//!    for that partition.
 //! 3. The transactions that are open in a partition get their markers.
 //! 4. The committed offsets move from the catalog to their topic.
 //! 5. The directory `~cluster` is removed, by a rename.
@@ -19,7 +22,7 @@ use crate::broker::{Broker, BrokerOptions, CLUSTER_DIRECTORY, Peers, TRANSACTION
 use crate::cluster::catch_up::read_records;
 use crate::cluster::metadata::Metadata;
 use crate::cluster::raft::state_machine::match_topics;
-use crate::cluster::replica_log::{PartitionKey, ReplicaLog};
+use crate::cluster::replica_log::{BatchSummary, PartitionKey, ReplicaLog};
 use crate::cluster::stored::{CatalogCopy, InShard, StoredReplica, is_backup};
 use crate::cluster::types::parse_settings;
 use crate::coordinator::{
@@ -181,33 +184,41 @@ fn recover(
             newer_shards[index].insert(shard);
         }
     }
-    let mut sources = Vec::new();
     for (other, shards) in others.iter().zip(&newer_shards) {
-        sources.push((other, shards, other.verify(shards)?));
-    }
-    // The partitions of a backup have only committed records, and maybe more than it can promise.
-    let mut committed_shards = BTreeSet::new();
-    if is_backup(&*own)? {
-        committed_shards.clone_from(&catalog.shards);
-    }
-    // If the copying is interrupted, the partitions of these shards are incomplete.
-    for shard in newer_shards.iter().flatten() {
-        if catalog.shards.contains(shard) {
-            catalog.remove_shard(&own, *shard)?;
+        match is_backup(&*other.cluster)? {
+            true => other.verify(&other.catalog.shards)?,
+            false => other.verify(shards)?,
         }
     }
 
+    let is_own_backup = is_backup(&*own)?;
     let mut logs = Logs::open(broker, &catalog)?;
-    for shard in &catalog.shards {
-        let replayed = logs.replay(&*own, *shard);
-        replayed.map_err(|error| with_advice(error, &*own))?;
-    }
-    for (other, shards, ends) in &sources {
-        logs.take_shards(other, shards, ends, &committed_shards)?;
+    // If the copying is interrupted, the partitions of the shard are incomplete.
+    let mut disown = |shard| match catalog.shards.contains(&shard) {
+        true => catalog.remove_shard(&own, shard),
+        false => Ok(()),
+    };
+    for (other, shards) in others.iter().zip(&newer_shards) {
+        shards.iter().try_for_each(|shard| disown(*shard))?;
+        let choice = match is_own_backup {
+            true => Choice::Longer,
+            false => Choice::Other,
+        };
+        logs.take_partitions(other, shards, choice, &mut |_| Ok(()))?;
     }
     for other in &others {
         if is_backup(&*other.cluster)? {
-            logs.ensure_backup_adds_nothing(other)?;
+            // The own journal is still needed, and notices an incomplete partition.
+            let mut before_copy = |shard| if is_own_backup { disown(shard) } else { Ok(()) };
+            let shards = &other.catalog.shards;
+            logs.take_partitions(other, shards, Choice::Longer, &mut before_copy)?;
+        }
+    }
+    let journals = others.iter().map(|other| &other.cluster).zip(&newer_shards);
+    for (cluster, shards) in journals.chain([(&own, &catalog.shards)]) {
+        for shard in shards {
+            let replayed = logs.replay(&**cluster, *shard);
+            replayed.map_err(|error| with_advice(error, &**cluster))?;
         }
     }
 
@@ -358,19 +369,28 @@ impl Survivor {
         if self.catalog.catalog_end() <= own.catalog_end() {
             return Ok(());
         }
-        match find_difference(own, &self.catalog)? {
-            Some(difference) => Err(self.is_newer(&difference)),
-            None => Ok(()),
+        if let Some(difference) = find_difference(own, &self.catalog)? {
+            bail!(
+                Conflict,
+                "{} is newer, and has {difference}, which would be lost: detach that directory, \
+                 and name this one among the others",
+                self.directory.path().display()
+            );
         }
+        Ok(())
     }
 
-    fn is_newer(&self, difference: &str) -> Error {
-        error!(
-            Conflict,
-            "{} is newer, and has {difference}, which would be lost: detach that directory, and \
-             name this one among the others",
-            self.directory.path().display()
-        )
+    /// Checks each batch of one of its logs, and returns the end.
+    fn verify_log(&self, log: &ReplicaLog) -> Result<u64> {
+        verify_log(log).map_err(|error| {
+            let (kind, path) = (error.kind(), self.directory.path().display());
+            let message = format!(
+                "{path} has {}, which cannot be read. Nothing was taken from this directory. To go \
+                 on without it, leave it out. The cause: {error}",
+                log.id()
+            );
+            error.restate(kind, message)
+        })
     }
 
     /// Calls `visit` with each partition of `shards`, and with its topic.
@@ -391,26 +411,13 @@ impl Survivor {
         Ok(())
     }
 
-    /// Reads the partitions and the journals of `shards`. Returns where each partition ends with the
-    /// records of its journal.
-    fn verify(&self, shards: &BTreeSet<u32>) -> Result<BTreeMap<PartitionKey, u64>> {
+    /// Fails unless the partitions of `shards` can be read, and their journals continue them.
+    fn verify(&self, shards: &BTreeSet<u32>) -> Result<()> {
         let mut ends = BTreeMap::new();
-        if shards.is_empty() {
-            return Ok(ends);
-        }
-        let read = |topic: &Topic, number| {
-            let end = verify_log(&ReplicaLog(topic.log(number)?))?;
+        self.for_each_partition(shards, |topic, number| {
+            let end = self.verify_log(&ReplicaLog(topic.log(number)?))?;
             ends.insert((topic.id(), number), end);
             Ok(())
-        };
-        self.for_each_partition(shards, read).map_err(|error| {
-            let message = format!(
-                "{} is further ahead, but cannot be read. Nothing was taken from it. To go on \
-                 without it, leave it out. The cause: {error}",
-                self.directory.path().display()
-            );
-            let kind = error.kind();
-            error.restate(kind, message)
         })?;
         let mut extend = |command: &Command, offset: u64, _| {
             if let Command::Append {
@@ -436,7 +443,7 @@ impl Survivor {
                 .and_then(|replica| replica.map(|it| it.replay(&mut extend)).transpose());
             replayed.map_err(|it| with_advice(it.attach(InShard(shard)), &*self.cluster))?;
         }
-        Ok(ends)
+        Ok(())
     }
 }
 
@@ -501,6 +508,15 @@ fn verify_log(log: &ReplicaLog) -> Result<u64> {
     }
 }
 
+/// Which of two copies of a partition is kept.
+#[derive(Clone, Copy, PartialEq)]
+enum Choice {
+    /// That of the other directory, whose journal has all that was committed in the own one.
+    Other,
+    /// The longer one. Both have only committed records, and one is from a backup.
+    Longer,
+}
+
 /// The partitions of the directory that is being detached.
 struct Logs<'a> {
     broker: &'a Broker,
@@ -508,8 +524,10 @@ struct Logs<'a> {
     topics: BTreeMap<u128, Topic>,
     /// The data shards of which the directory has replicas.
     own_shards: BTreeSet<u32>,
-    /// The partitions of other shards that were copied from another directory.
+    /// The partitions that have all records of a replica in another directory.
     copied: BTreeSet<PartitionKey>,
+    /// The partitions that have all records of a backup, and so may contradict a journal.
+    backed_up: BTreeSet<PartitionKey>,
     /// The count of entries of the catalog that the directory has.
     catalog_len: u64,
     /// See [`DetachReport::lacks_topics`].
@@ -530,6 +548,7 @@ impl<'a> Logs<'a> {
             topics,
             own_shards: catalog.shards.clone(),
             copied: BTreeSet::new(),
+            backed_up: BTreeSet::new(),
             catalog_len: catalog.entry_count(),
             lacks_topics: false,
             purges: catalog.purges.clone(),
@@ -569,7 +588,18 @@ impl<'a> Logs<'a> {
     /// Stores the records that the journal of a shard has. A backup has no journals.
     fn replay(&mut self, cluster: &dyn Directory, shard: u32) -> Result<()> {
         let mut has_skipped = false;
+        let mut contradicted = BTreeSet::new();
         let mut effect = |command: &Command, offset, epoch| match command {
+            Command::Append {
+                topic_id,
+                partition,
+                ..
+            }
+            | Command::DeleteRecords {
+                topic_id,
+                partition,
+                ..
+            } if contradicted.contains(&(*topic_id, *partition)) => Ok(()),
             Command::Append {
                 topic_id,
                 partition,
@@ -582,6 +612,15 @@ impl<'a> Logs<'a> {
                 };
                 let mut framed = [&[0; FRAME_LEN], &batch[..]].concat();
                 place(&mut framed, offset, epoch);
+                let key = (*topic_id, *partition);
+                if self.backed_up.contains(&key)
+                    && offset < log.log_end_offset()
+                    && let Some(batch) = BatchRef::verify(&framed[FRAME_LEN..])
+                    && log.find_contradiction(&BatchSummary::of(batch))?.is_some()
+                {
+                    contradicted.insert(key);
+                    return Ok(());
+                }
                 log.append(&mut framed, None)
             }
             Command::DeleteRecords {
@@ -605,14 +644,14 @@ impl<'a> Logs<'a> {
         Ok(())
     }
 
-    /// Replaces the partitions of `shards` by those of another directory, where they have these
-    /// `ends`. A partition of the `committed_shards` stays if it is longer.
-    fn take_shards(
+    /// Replaces partitions of `shards` by those of another directory. `before_copy` gets the shard of
+    /// each.
+    fn take_partitions(
         &mut self,
         other: &Survivor,
         shards: &BTreeSet<u32>,
-        ends: &BTreeMap<PartitionKey, u64>,
-        committed_shards: &BTreeSet<u32>,
+        choice: Choice,
+        before_copy: &mut dyn FnMut(u32) -> Result<()>,
     ) -> Result<()> {
         self.merge_purges(other.catalog.purges.clone());
         let all_shards = (1..=SHARD_COUNT_MAX).collect();
@@ -624,42 +663,22 @@ impl<'a> Logs<'a> {
                 // It may have later partitions there, which are spread over more shards.
                 topic.extend_shards(&found.definition().shards);
             }
-            let key = (topic.id(), number);
-            let Some(&end) = ends.get(&key) else {
+            let (key, shard) = ((topic.id(), number), found.shard_of(number));
+            if !shards.contains(&shard) {
                 return Ok(());
-            };
-            let own_end = self
-                .find(topic.id(), number)?
-                .map(|log| log.log_end_offset());
-            if !committed_shards.contains(&found.shard_of(number)) || own_end <= Some(end) {
-                copy_log(&ReplicaLog(found.log(number)?), &topic, number)?;
             }
+            let (own, source) = (self.find(key.0, number)?, ReplicaLog(found.log(number)?));
             self.copied.insert(key);
-            Ok(())
-        })?;
-        for shard in shards {
-            let replayed = self.replay(&*other.cluster, *shard);
-            replayed.map_err(|error| with_advice(error, &*other.cluster))?;
-        }
-        Ok(())
-    }
-
-    /// Fails if a backup has records beyond the end of a partition. One that was made without its
-    /// broker cannot tell how far ahead it is, and so may not have been chosen.
-    fn ensure_backup_adds_nothing(&self, backup: &Survivor) -> Result<()> {
-        backup.for_each_partition(&backup.catalog.shards, |found, number| {
-            let Some(topic) = self.topics.get(&found.id()) else {
-                return Ok(());
-            };
-            let own_end = match number < topic.partition_count() {
-                true => topic.log(number)?.bounds.end(),
-                false => 0,
-            };
-            let log = found.log(number)?;
-            if log.bounds.end() > own_end {
-                return Err(backup.is_newer(&format!("more records in {}", log.id)));
+            if choice == Choice::Longer {
+                self.backed_up.insert(key);
+                let progress = |log: &ReplicaLog| (log.log_end_offset(), log.log_start_offset());
+                if own.as_ref().map(progress) >= Some(progress(&source)) {
+                    return Ok(());
+                }
             }
-            Ok(())
+            drop(own);
+            before_copy(shard)?;
+            copy_log(&source, &topic, number)
         })
     }
 

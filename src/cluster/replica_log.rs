@@ -147,16 +147,20 @@ impl ReplicaLog {
         Ok(summary)
     }
 
+    /// The offset at which this log has other records than `expected`, if any.
+    pub(crate) fn find_contradiction(&self, expected: &BatchSummary) -> Result<Option<u64>> {
+        let offset = expected.offsets.start.max(self.log_start_offset());
+        let differs = offset < expected.offsets.end
+            && (self.batch_summary(offset)?).is_some_and(|found| !found.matches(expected));
+        Ok(differs.then_some(offset))
+    }
+
     /// Compares a batch of the cluster with what this log has at its offsets, if anything.
     ///
     /// # Errors
     /// `Diverged` if they differ. The log is stopped then, and cannot be read any more.
     pub(crate) fn ensure_same_batch(&self, expected: &BatchSummary) -> Result<()> {
-        let offset = expected.offsets.start.max(self.log_start_offset());
-        if offset < expected.offsets.end
-            && let Some(found) = self.batch_summary(offset)?
-            && !found.matches(expected)
-        {
+        if let Some(offset) = self.find_contradiction(expected)? {
             let id = self.id();
             let error = diverged(format_args!("{id} has other records at offset {offset}"));
             self.stop(&error);

@@ -165,13 +165,9 @@ pub(crate) struct CatalogCopy {
     pub(super) state: Option<State>,
     /// The data shards whose partitions the directory has.
     pub(crate) shards: BTreeSet<u32>,
-    /// By data shard. Backups of earlier versions lack this, and count as older than all others.
-    #[serde(default)]
-    ends: BTreeMap<u32, JournalEnd>,
-    /// By data shard: the partitions have the records of all entries up to here, even after a power
-    /// cut. It is empty in a backup.
+    /// By data shard. It is empty in a backup, which has no journals.
     #[serde(skip)]
-    checkpoints: BTreeMap<u32, JournalEnd>,
+    ends: BTreeMap<u32, JournalEnd>,
     /// Whether this is a backup in which the shards and the catalog were made to fit together.
     pub(super) is_consistent: bool,
     /// In a backup: the purges of tombstones that the shards have allowed. Committed offsets refer
@@ -211,8 +207,6 @@ impl CatalogCopy {
                 } else {
                     copy.shards.insert(shard);
                     copy.ends.insert(shard, replica.end()?);
-                    let checkpoint = JournalEnd::at(replica.checkpoint.applied);
-                    copy.checkpoints.insert(shard, checkpoint);
                 }
                 Ok(())
             };
@@ -221,10 +215,9 @@ impl CatalogCopy {
         Ok(copy)
     }
 
-    /// `None` if the directory has no replica of the shard.
+    /// `None` if the directory has no journal of the shard.
     pub(super) fn end_of(&self, shard: u32) -> Option<JournalEnd> {
-        let end = self.ends.get(&shard).copied().unwrap_or_default();
-        self.shards.contains(&shard).then_some(end)
+        self.ends.get(&shard).copied()
     }
 
     /// Removes a replica from this and from its `directory`. The files of its partitions stay.
@@ -294,10 +287,6 @@ impl CatalogCopy {
             (1..=shard_count(&state.catalog.placement)).all(|it| self.shards.contains(&it))
         };
         self.is_consistent |= has_waited && self.state.as_ref().is_some_and(has_all);
-        if !has_waited {
-            // A backup has no journals, and the later entries may not have reached the partitions.
-            self.ends.append(&mut self.checkpoints);
-        }
         AtomicFile::<Self>::open(directory)?.update(|copy| *copy = self)
     }
 }

@@ -2,13 +2,13 @@
 
 use crate::servers::{Server, open_all, open_at, three, values};
 use crate::support::size;
-use crate::support::wait::wait_for;
+use crate::support::wait::{try_within, wait_for};
 use annals::cluster::{Cluster, DetachReport, MemoryNetwork};
 use annals::disk::SimDisk;
 use annals::{Broker, ErrorKind, Record, Result, StartAt, TopicOptions};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The topic `orders` gets three partitions, one in each shard, with ten records each. The group
 /// `billing` commits offset 7 in all of them.
@@ -454,11 +454,54 @@ fn a_backup_that_was_made_without_its_broker_loses_no_records_of_another_directo
     assert_eq!(count_after(short, &newer)?, 31);
 
     let long = back_up(&newer)?;
-    match count_after(older.after_kill(), &long) {
-        Ok(count) => assert_eq!(count, 31),
-        Err(refused) => assert!(refused.to_string().contains("more records"), "{refused}"),
-    }
+    assert_eq!(count_after(older.after_kill(), &long)?, 31);
     assert_eq!(count_after(long, &older)?, 31);
+    Ok(())
+}
+
+#[test]
+fn a_backup_wins_against_the_journal_of_a_leader_that_was_replaced() -> Result<()> {
+    let (_network, mut servers) = three();
+    let orders = servers[0]
+        .broker
+        .create_topic("orders", TopicOptions::new())?;
+    let shard = 1 + orders.id() as u32 % 3;
+    // The record gets into a journal only if the broker still leads when it is cut off.
+    let index = wait_for("a leader that has stored a record alone", || {
+        let shards = servers[0].cluster.describe().ok()?.shards;
+        let shard = shards.into_iter().find(|it| it.number == shard)?;
+        let index = shard.leader? as usize - 1;
+        let leader = &servers[index];
+        let log = leader.broker.topic("orders").ok()?.partition(0).ok()?;
+        let end = log.log_end_offset();
+        leader.is_silent.store(true, Ordering::Relaxed);
+        let receipt = log.append([Record::new("in doubt")]);
+        let stored = try_within(Duration::from_secs(5), || {
+            let (report, _) = detach(&leader.disk.after_kill()).map_err(drop)?;
+            (report.partitions[0].log_end_offset > end)
+                .then_some(index)
+                .ok_or(())
+        });
+        if stored.is_err() {
+            leader.is_silent.store(false, Ordering::Relaxed);
+            receipt.wait().ok()?;
+        }
+        stored.ok()
+    });
+    let (stale, backup) = (kill(servers.remove(index)), SimDisk::new(7));
+    let broker = &servers[0].broker;
+    let log = wait_for("topic", || broker.topic("orders").ok()).partition(0)?;
+    log.append([Record::new("acknowledged")]).wait()?;
+    let expected = values(broker, "orders");
+    let viewer = Broker::options().open_read_only_in(servers[0].disk.after_kill().root())?;
+    viewer.backup_in(backup.root())?;
+
+    for [own, other] in [[&stale, &backup], [&backup, &stale]] {
+        let own = own.after_kill();
+        Cluster::detach_in(own.root(), &[other.root()])?;
+        let alone = Broker::options().open_in(own.root())?;
+        assert_eq!(values(&alone, "orders"), expected);
+    }
     Ok(())
 }
 
