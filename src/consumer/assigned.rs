@@ -413,13 +413,17 @@ impl Assigned {
                         }
                     }
                     let earlier = self.progress.clone();
+                    let has_unsettled = earlier.first_unsettled().is_some();
                     self.seek(start)?;
                     if self.position < from_offset {
                         self.keep_unsettled(earlier);
                         self.must_commit = true;
+                    } else if has_unsettled {
+                        // An abort has to bring back those of these records that still exist.
+                        self.progress = earlier;
                     }
                     self.announce_reset(options, from_offset, &error);
-                    if reset == Reset::Latest && options.commits_start() {
+                    if reset == Reset::Latest && options.commits_start() && !has_unsettled {
                         // A later member must not begin at a later end. So the consumer commits
                         // this position before it reads on.
                         self.committed = None;

@@ -1432,3 +1432,21 @@ fn a_reset_after_a_restart_doubles_no_results() -> Result<()> {
     assert_eq!(copier.copied(), [0, 1, 7]);
     Ok(())
 }
+
+#[test]
+fn an_abort_brings_back_the_records_that_a_reset_to_the_end_has_passed() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 1)?;
+    append(&copier.source, 0, [1]);
+    let mut producer = copier.producer()?;
+    let options = copier.member().reset_beyond_end(Reset::Latest);
+    let mut consumer = options.transactional(&producer).build()?;
+    let transaction = copier.begin(&mut producer, &consumer.poll_now()?)?;
+    copier.source.partition(0)?.truncate(1)?;
+    append(&copier.source, 0, [7, 8]);
+    assert!(consumer.poll_now()?.is_empty());
+    drop(transaction);
+
+    copier.finish(&mut producer, &mut consumer);
+    assert_eq!(copier.copied(), [0, 7, 8]);
+    Ok(())
+}
