@@ -285,6 +285,7 @@ impl TestCluster {
                 "another leader needs at least two running brokers"
             );
         }
+        self.ensure_majority()?;
         let shard = topic.shard_of(partition);
         for host in &self.hosts {
             host.keep_leader(shard)?;
@@ -326,8 +327,9 @@ impl TestCluster {
     /// They lose their partitions, and join again.
     ///
     /// # Errors
-    /// `NotFound` if the group has no such member.
+    /// `NotFound` if the group has no such member. `Unavailable` if most brokers are stopped.
     pub fn rebalance(&self, group: &str) -> Result<()> {
+        self.ensure_majority()?;
         let groups = self.broker()?.loaded_groups()?;
         groups.barrier().wait()?;
         let removals = groups.read_members(group, |members| {
@@ -363,6 +365,17 @@ impl TestCluster {
                 // With more than three brokers, some have no replica.
                 unless(ErrorKind::Unavailable, topic.partition(number)?.compact())?;
             }
+        }
+        Ok(())
+    }
+
+    /// Without a majority, a change would wait in vain until its timeout.
+    fn ensure_majority(&self) -> Result<()> {
+        if 2 * self.running().count() <= self.hosts.len() {
+            bail!(
+                Unavailable,
+                "too many brokers are stopped: restart them first"
+            );
         }
         Ok(())
     }

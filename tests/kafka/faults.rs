@@ -139,7 +139,10 @@ fn three_brokers_change_their_leader_and_survive_a_power_cut_of_all() -> Result<
         let mut client = Client::connect(addresses(&kafka)[leader as usize - 1]);
         assert_eq!(client.produce("orders", 0, batch()), (0, offset));
     }
-    (1..=3).try_for_each(|number| kafka.cut_power(number))?;
+    (1..=2).try_for_each(|number| kafka.cut_power(number))?;
+    let refused = kafka.rebalance("billing").unwrap_err();
+    assert!(refused.to_string().contains("stopped"), "{refused}");
+    kafka.cut_power(3)?;
     kafka.restart()?;
     crate::wait_for("the records", || (log_end(&kafka).ok()? == 9).then_some(()));
     Ok(())

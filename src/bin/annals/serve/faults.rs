@@ -20,23 +20,52 @@ pub const PATH: &str = "faults";
 #[derive(Deserialize)]
 #[serde(tag = "fault", rename_all = "snake_case", deny_unknown_fields)]
 enum Command {
-    Error { code: i16, on: Requests },
-    Delay { ms: u64, on: Requests },
-    LostResponse { on: Requests },
-    Disconnect { on: Requests },
-    FillDisk { broker: u32 },
+    Error {
+        code: i16,
+        #[serde(default)]
+        on: Requests,
+    },
+    Delay {
+        ms: u64,
+        #[serde(default)]
+        on: Requests,
+    },
+    LostResponse {
+        #[serde(default)]
+        on: Requests,
+    },
+    Disconnect {
+        #[serde(default)]
+        on: Requests,
+    },
+    FillDisk {
+        broker: u32,
+    },
     Clear {},
-    StopBroker { broker: u32 },
-    CutPower { broker: u32 },
+    StopBroker {
+        broker: u32,
+    },
+    CutPower {
+        broker: u32,
+    },
     Restart {},
-    MoveLeader { topic: String, partition: u32 },
-    Rebalance { group: String },
-    Compact { topic: String },
-    AdvanceClock { ms: u64 },
+    MoveLeader {
+        topic: String,
+        partition: u32,
+    },
+    Rebalance {
+        group: String,
+    },
+    Compact {
+        topic: String,
+    },
+    AdvanceClock {
+        ms: u64,
+    },
 }
 
 /// The requests that a fault hits.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Requests {
     request: Option<String>,
