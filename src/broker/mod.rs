@@ -442,7 +442,11 @@ impl Broker {
         name: &str,
         change: impl FnOnce(TopicOptions) -> TopicOptions,
     ) -> Result<()> {
-        self.alter(name, |it| it.options = change(it.options), Safeguards::On)
+        self.alter(
+            name,
+            |it| it.set_options(change(it.options)),
+            Safeguards::On,
+        )
     }
 
     /// Changes the options or the configs of a user's topic.

@@ -32,7 +32,11 @@ impl Broker {
         name: &str,
         change: impl FnOnce(TopicOptions) -> TopicOptions,
     ) -> Result<()> {
-        self.alter(name, |it| it.options = change(it.options), Safeguards::Off)
+        self.alter(
+            name,
+            |it| it.set_options(change(it.options)),
+            Safeguards::Off,
+        )
     }
 
     /// Like [`delete_topic`](Self::delete_topic), also if a process reads it or sends to it.

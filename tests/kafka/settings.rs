@@ -170,3 +170,32 @@ fn a_compacted_topic_can_grow_but_is_cleared_only_if_its_policy_deletes() {
         assert_eq!(log.log_start_offset(), start);
     }
 }
+
+#[test]
+fn a_retention_that_the_program_has_replaced_does_not_come_back() -> annals::Result<()> {
+    let fixture = Fixture::new();
+    let (broker, mut client) = (&fixture.broker, fixture.client());
+    set(&mut client, "retention.ms", "2000");
+    broker.alter_topic("orders", |it| it.retention(Retention::Forever))?;
+    broker.alter_topic("orders", |it| {
+        it.compaction(Compaction::ByKey(Duration::from_secs(9)))
+    })?;
+    set(&mut client, POLICY, "compact,delete");
+    assert_eq!(
+        broker.topic("orders")?.options().retention,
+        Retention::Forever
+    );
+    Ok(())
+}
+
+#[cfg(feature = "client")]
+#[test]
+fn a_connected_program_can_give_a_retention_to_a_topic_without_a_policy() -> annals::Result<()> {
+    let fixture = Fixture::new();
+    set(&mut fixture.client(), POLICY, "");
+    let hour = Retention::Age(Duration::from_secs(3600));
+    let connected = Broker::connect(fixture.server.address().to_string())?;
+    connected.alter_topic("orders", |it| it.retention(hour))?;
+    assert_eq!(fixture.broker.topic("orders")?.options().retention, hour);
+    Ok(())
+}

@@ -243,8 +243,10 @@ impl TopicConfig {
     ) -> impl Iterator<Item = (&'static str, Option<String>)> {
         let (before, after) = (Self::of(old.unwrap_or_default()), Self::of(new));
         // Kafka keeps the values that a policy does not use, and the next policy would use them.
-        let needs_all =
-            old.is_none() || (before.compacts, before.deletes) != (after.compacts, after.deletes);
+        // A topic without a retention can also have a policy that lacks `delete`.
+        let keeps_all = |options: TopicOptions| options.retention == Retention::Forever;
+        let needs_all = old.is_none_or(|old| keeps_all(old) && !keeps_all(new))
+            || (before.compacts, before.deletes) != (after.compacts, after.deletes);
         Setting::all().filter_map(move |setting| {
             let (old, new) = (before.chosen_value(setting), after.chosen_value(setting));
             let is_common = !setting.is_derived() && !setting.name.starts_with("annals.");

@@ -2,8 +2,8 @@
 //!
 //! A topic stores its [`TopicOptions`], and beside them each text that a client has set. So a
 //! client finds what it has declared, also if annals has rounded the value, has no use for it, or
-//! uses it only with another `cleanup.policy`. The program and the tool change only the options. A
-//! text that contradicts them is ignored from then on, and dropped at the next change.
+//! uses it only with another `cleanup.policy`. A change by the program or the tool drops the texts
+//! that it replaces.
 
 use crate::broker::topic::Topic;
 use crate::kafka::protocol::configs::{

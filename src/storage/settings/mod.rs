@@ -406,6 +406,26 @@ impl TopicDefinition {
         }
     }
 
+    /// Changes the options for the program or the tool, and drops the configs that this replaces.
+    pub(crate) fn set_options(&mut self, new: TopicOptions) {
+        /// Kafka's policy decides which of the others apply, so they are replaced together.
+        const CLEANUP: [&str; 4] = [
+            "cleanup.policy",
+            "delete.retention.ms",
+            "retention.bytes",
+            "retention.ms",
+        ];
+        let old = std::mem::replace(&mut self.options, new);
+        let changed = TopicSetting::ALL
+            .iter()
+            .filter(|it| it.get(&old) != it.get(&new));
+        let mut replaced = Vec::from_iter(changed.filter_map(|it| it.kafka));
+        if replaced.iter().any(|name| CLEANUP.contains(name)) {
+            replaced.extend(CLEANUP);
+        }
+        Arc::make_mut(&mut self.kafka_configs).retain(|name, _| !replaced.contains(&name.as_str()));
+    }
+
     /// The shard that has a partition, if the broker is in a cluster.
     pub(crate) fn shard_of(&self, partition: u32) -> u32 {
         self.shards.shard_of(self.id, partition)
