@@ -239,7 +239,7 @@ impl TestCluster {
         self.hosts[index].stop()
     }
 
-    /// Stops a broker at once. Its disk loses some or all of what was not synced.
+    /// Stops a broker at once. Its disk may lose what was not synced.
     ///
     /// The other brokers notice that by themselves, after this has returned.
     ///
