@@ -2,6 +2,7 @@
 
 use crate::broker::Safeguards;
 use crate::broker::topic::Topic;
+use crate::kafka::protocol::CLIENT_ID;
 use crate::kafka::server::access::{Operation, Resource};
 use crate::kafka::server::call::Call;
 use crate::kafka::server::codes::{Answer, code, outcome};
@@ -308,9 +309,11 @@ pub(crate) async fn delete_records(
     response
 }
 
-/// As in Kafka, a client cannot delete the last values of keys unless the policy allows that.
+/// As in Kafka, a client cannot delete the last values of keys unless the policy allows that. The
+/// handles of annals can, as they can in a directory. This guards against mistakes, and is no right.
 fn ensure_deletes(call: &Call, topic: &Topic) -> Answer<()> {
-    if !call.topic_settings(topic.kafka_settings()).deletes() {
+    let is_own_client = &*call.client_id == CLIENT_ID;
+    if !is_own_client && !call.topic_settings(topic.kafka_settings()).deletes() {
         refuse!(POLICY_VIOLATION, "cleanup.policy does not have `delete`");
     }
     Ok(())
