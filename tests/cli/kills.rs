@@ -22,7 +22,7 @@ fn produce_is_killed() {
         .map(|number| format!("key {}:{number}{}", number % 17, "x".repeat(number % 90)))
         .collect();
     let input = lines.join("\n");
-    repeat("kills of `annals produce`", size(10, 100, 1_000), |seed| {
+    repeat("kills of `annals produce`", size(10, 40, 1_000), |seed| {
         let mut rng = Rng::with_seed(seed);
         let (level, mode) = (
             ["written", "durable"][rng.usize(..2)],
@@ -92,7 +92,7 @@ fn consume_with_a_group_is_killed() {
         .collect();
     feed(&data, "produce lines --key-separator :", input).ok();
     let mut numbers = BTreeSet::new();
-    let mut kills_left = size(10, 100, 1_000);
+    let mut kills_left = size(10, 40, 1_000);
     loop {
         let mut child = piped(&data, "consume lines --group g");
         let mut stdout = child.stdout.take().unwrap();

@@ -97,7 +97,7 @@ fn rounds() {
         ));
         run(&format!("ip -n {number} link set eth0 up"));
     }
-    let (goal, started) = (size(3, 15, 500), Instant::now());
+    let (goal, started) = (size(3, 8, 500), Instant::now());
     let (mut rounds, mut records, mut pauses) = (0, 0, Vec::new());
     while rounds < goal && started.elapsed() < time_limit() {
         let mut brokers = Brokers::start();

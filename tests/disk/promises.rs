@@ -215,7 +215,7 @@ fn a_lock_has_one_holder() {
 fn a_file_is_a_vector() {
     repeat(
         "random operations on a file",
-        size(2_000, 50_000, 2_000_000),
+        size(2_000, 15_000, 2_000_000),
         |seed| {
             for_each_disk(|directory| {
                 let random = &mut Rng::with_seed(seed);

@@ -55,7 +55,7 @@ fn run(mode: Mode, what: &str, goal: u64, threads_per_processor: usize) {
 
 #[test]
 fn all_features_meet_in_a_directory() {
-    let goal = size(20, 1_500, 20_000);
+    let goal = size(20, HISTORIES_FOR_ALL_PAIRS, 20_000);
     run(Mode::Directory, "histories with a directory", goal, 1);
 }
 

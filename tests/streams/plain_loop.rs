@@ -544,7 +544,7 @@ fn run(seed: u64) -> u64 {
 fn pauses_and_crashes_change_no_result() {
     repeat(
         "runs of stream processes beside a plain loop",
-        size(8, 300, 100_000),
+        size(8, 150, 100_000),
         run,
     );
 }

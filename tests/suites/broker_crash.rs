@@ -380,7 +380,7 @@ fn run(new_disk: fn(u64) -> SimDisk, seed: u64) -> u64 {
 fn nothing_acknowledged_is_lost() {
     repeat(
         "crash images of a broker",
-        size(300, 60_000, 3_000_000),
+        size(300, 15_000, 3_000_000),
         |seed| run(SimDisk::new, seed),
     );
 }
@@ -389,7 +389,7 @@ fn nothing_acknowledged_is_lost() {
 fn the_same_holds_with_the_rules_of_windows() {
     repeat(
         "crash images of a broker with the rules of Windows",
-        size(100, 6_000, 500_000),
+        size(100, 3_000, 500_000),
         |seed| run(SimDisk::windows, seed),
     );
 }

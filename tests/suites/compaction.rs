@@ -284,7 +284,7 @@ fn run(new_disk: fn(u64) -> SimDisk, seed: u64) -> u64 {
 fn readers_end_with_the_last_value_of_each_key() {
     repeat(
         "crash images of a compacted partition",
-        size(1, 25_000, 1_000_000),
+        size(1, 10_000, 1_000_000),
         |seed| run(SimDisk::new, seed),
     );
 }

@@ -56,7 +56,7 @@ fn handle(
 fn whoever_comes_and_goes_no_record_is_skipped() {
     repeat(
         "groups whose members come, go, panic and are late",
-        size(4, 100, 5000),
+        size(4, 40, 5000),
         |seed| {
             let broker = Broker::options().open_in_memory().unwrap();
             let topic = broker

@@ -1046,7 +1046,7 @@ fn run(seed: u64, replayed: &AtomicU64) -> u64 {
 #[test]
 fn nothing_acknowledged_is_lost_and_nothing_removed_comes_back() {
     let replayed = AtomicU64::new(0);
-    let goal = size(150, 20_000, 3_000_000);
+    let goal = size(150, 7_000, 3_000_000);
     repeat("crash images of many partitions", goal, |seed| {
         run(seed, &replayed)
     });

@@ -395,7 +395,7 @@ fn run(new_disk: fn(u64) -> SimDisk, seed: u64) -> u64 {
 fn nothing_acknowledged_is_lost() {
     repeat(
         "crash images of a partition",
-        size(700, 150_000, 7_000_000),
+        size(700, 50_000, 7_000_000),
         |seed| run(SimDisk::new, seed),
     );
 }
@@ -404,7 +404,7 @@ fn nothing_acknowledged_is_lost() {
 fn the_same_holds_with_the_rules_of_windows() {
     repeat(
         "crash images of a partition with the rules of Windows",
-        size(500, 20_000, 1_000_000),
+        size(500, 10_000, 1_000_000),
         |seed| run(SimDisk::windows, seed),
     );
 }

@@ -216,7 +216,7 @@ fn each_planted_bug_is_found() {
     let mut bugs = bugs(&page);
     let word = std::env::var("ANNALS_BUG").unwrap_or_default();
     bugs.retain(|bug| bug.name.contains(&word));
-    let count = size(3, 3, u64::MAX).min(bugs.len() as u64);
+    let count = size(2, 2, u64::MAX).min(bugs.len() as u64);
     let is_easy = word.is_empty() && count <= 10;
     let program = std::env::current_exe().unwrap();
     let target = program

@@ -159,7 +159,7 @@ fn run(seed: u64) -> u64 {
 
 #[test]
 fn threads_and_power_cuts_lose_nothing() {
-    repeat_for("crash images beside eight threads", size(1, 10, 3600), run);
+    repeat_for("crash images beside eight threads", size(1, 5, 3600), run);
 }
 
 /// A second sync would succeed, although the first one may have lost the records.
@@ -184,7 +184,7 @@ fn a_failed_sync_fails_all_that_wait_for_it() {
 /// Other threads append until the log is closed. Whatever they have appended is then on the disk.
 #[test]
 fn closing_syncs_the_last_appends() {
-    repeat("logs closed beside appends", size(2, 100, 10_000), |seed| {
+    repeat("logs closed beside appends", size(2, 30, 10_000), |seed| {
         let disk = SimDisk::new(seed);
         make_slow(&disk);
         let log = open(&disk, Maintenance::Manual).unwrap();

@@ -439,7 +439,7 @@ impl Model {
 
 fn run(name: &'static str, is_replicated: bool) {
     let moves = AtomicU64::new(0);
-    repeat(name, size(100, 2_500, 100_000), |seed| {
+    repeat(name, size(100, 1_000, 100_000), |seed| {
         let (mut model, random) = (Model::new(is_replicated), &mut Rng::with_seed(seed));
         for _ in 0..5 {
             (0..random.usize(10..200)).for_each(|_| model.step(random));

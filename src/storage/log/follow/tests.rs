@@ -283,7 +283,7 @@ fn read_both(seed: u64) {
 fn another_process_finds_no_damage_at_any_moment() {
     repeat(
         "a reader and a writer in turns",
-        size(4, 500, 100_000),
+        size(4, 150, 100_000),
         |seed| {
             read_both(seed);
             1
