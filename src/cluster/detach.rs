@@ -1,8 +1,8 @@
 //! Turns the directory of a broker of a cluster, or a backup of one, into that of a lone broker.
 //!
 //! 1. Each data shard is taken from the broker whose journal of it is furthest ahead. A partition is
-//!    then taken from a backup if it is longer there. All sources are read in full before the first
-//!    partition is replaced.
+//!    then taken from a backup if it is longer there. All sources are read in full before anything
+//!    is changed, so a directory that is refused can still be a source for another one.
 //! 2. These journals are replayed into the topics and partitions. A backup has only committed
 //!    records, so a journal that contradicts it is from a leader that was replaced, and is ignored
 //!    for that partition.
@@ -169,7 +169,7 @@ fn recover(
     own: Arc<dyn Directory>,
     others: &[Arc<dyn Directory>],
 ) -> Result<DetachReport> {
-    let mut catalog = replay_catalog(broker, &own).map_err(|error| with_advice(error, &*own))?;
+    let catalog = CatalogCopy::read(&own).map_err(|error| with_advice(error, &*own))?;
     let others = others.iter().map(|other| Survivor::open(other, &catalog));
     let others = others.collect::<Result<Vec<_>>>()?;
     if let Some(newest) = others.iter().max_by_key(|it| it.catalog.catalog_end()) {
@@ -178,9 +178,11 @@ fn recover(
     let mut newer_shards = vec![BTreeSet::new(); others.len()];
     for shard in 1..=SHARD_COUNT_MAX {
         let ends = others.iter().map(|other| other.catalog.end_of(shard));
-        if let Some((end, index)) = ends.zip(0..).max()
-            && end > catalog.end_of(shard)
-        {
+        let Some((end @ Some(_), index)) = ends.zip(0..).max() else {
+            continue;
+        };
+        let own_end = catalog.end_of(shard);
+        if end > own_end || end == own_end && verify_shard(broker, &*own, shard).is_err() {
             newer_shards[index].insert(shard);
         }
     }
@@ -191,6 +193,7 @@ fn recover(
         }
     }
 
+    let mut catalog = replay_catalog(broker, &own).map_err(|error| with_advice(error, &*own))?;
     let is_own_backup = is_backup(&*own)?;
     let mut logs = Logs::open(broker, &catalog)?;
     // If the copying is interrupted, the partitions of the shard are incomplete.
@@ -380,71 +383,92 @@ impl Survivor {
         Ok(())
     }
 
-    /// Checks each batch of one of its logs, and returns the end.
-    fn verify_log(&self, log: &ReplicaLog) -> Result<u64> {
-        verify_log(log).map_err(|error| {
-            let (kind, path) = (error.kind(), self.directory.path().display());
-            let message = format!(
-                "{path} has {}, which cannot be read. Nothing was taken from this directory. To go \
-                 on without it, leave it out. The cause: {error}",
-                log.id()
-            );
-            error.restate(kind, message)
-        })
-    }
-
-    /// Calls `visit` with each partition of `shards`, and with its topic.
-    fn for_each_partition(
-        &self,
-        shards: &BTreeSet<u32>,
-        mut visit: impl FnMut(&Topic, u32) -> Result<()>,
-    ) -> Result<()> {
+    /// Calls `read` with a broker that reads the directory.
+    fn read(&self, read: impl FnOnce(&Broker) -> Result<()>) -> Result<()> {
         let _lock = self.directory.lock()?;
         let options = BrokerOptions::new().maintenance(Maintenance::Manual);
-        let source = options.open_read_only_in(self.directory.clone())?;
-        for name in source.topics()? {
-            let topic = source.topic(&name)?;
-            let numbers = 0..topic.partition_count();
-            let mut wanted = numbers.filter(|it| shards.contains(&topic.shard_of(*it)));
-            wanted.try_for_each(|number| visit(&topic, number))?;
-        }
-        Ok(())
+        read(&options.open_read_only_in(self.directory.clone())?)
     }
 
-    /// Fails unless the partitions of `shards` can be read, and their journals continue them.
+    /// As [`verify_shard`], for each of `shards`.
     fn verify(&self, shards: &BTreeSet<u32>) -> Result<()> {
-        let mut ends = BTreeMap::new();
-        self.for_each_partition(shards, |topic, number| {
-            let end = self.verify_log(&ReplicaLog(topic.log(number)?))?;
-            ends.insert((topic.id(), number), end);
-            Ok(())
-        })?;
-        let mut extend = |command: &Command, offset: u64, _| {
-            if let Command::Append {
-                topic_id,
-                partition,
-                batch,
-                ..
-            } = command
-                && let Some(end) = ends.get_mut(&(*topic_id, *partition))
-            {
-                let Some(batch) = BatchRef::verify(batch).filter(|_| offset <= *end) else {
-                    bail!(
-                        Corrupt,
-                        "the journal does not continue a partition at offset {end}"
-                    );
-                };
-                *end = (offset + batch.next_offset() - batch.base_offset()).max(*end);
-            }
-            Ok(())
-        };
-        for &shard in shards {
-            let replayed = StoredReplica::open(&*self.cluster, shard)
-                .and_then(|replica| replica.map(|it| it.replay(&mut extend)).transpose());
-            replayed.map_err(|it| with_advice(it.attach(InShard(shard)), &*self.cluster))?;
+        self.read(|source| {
+            let verify = |shard: &u32| verify_shard(source, &*self.cluster, *shard);
+            shards.iter().try_for_each(verify).map_err(|error| {
+                let (kind, path) = (error.kind(), self.directory.path().display());
+                let message = format!(
+                    "{path} cannot be read. Nothing was taken from this directory. To go on without \
+                     it, leave it out. The cause: {error}"
+                );
+                error.restate(kind, message)
+            })
+        })
+    }
+}
+
+/// Calls `visit` with the topic and the number of each partition.
+fn for_each_partition(
+    broker: &Broker,
+    mut visit: impl FnMut(&Topic, u32) -> Result<()>,
+) -> Result<()> {
+    for name in broker.topics()? {
+        let topic = broker.topic(&name)?;
+        (0..topic.partition_count()).try_for_each(|number| visit(&topic, number))?;
+    }
+    Ok(())
+}
+
+/// Fails unless the partitions of a shard can be read, and have all its records together with the
+/// journal in `cluster`.
+fn verify_shard(broker: &Broker, cluster: &dyn Directory, shard: u32) -> Result<()> {
+    let mut ends = BTreeMap::new();
+    for_each_partition(broker, |topic, number| {
+        if topic.shard_of(number) == shard {
+            let log = ReplicaLog(topic.log(number)?);
+            let end = verify_log(&log).map_err(|error| error.at(log.id()))?;
+            ends.insert((topic.id(), number), (log.id().clone(), end));
         }
         Ok(())
+    })?;
+    let mut extend = |command: &Command, offset: u64, _| {
+        if let Command::Append {
+            topic_id,
+            partition,
+            batch,
+            ..
+        } = command
+            && let Some((id, end)) = ends.get_mut(&(*topic_id, *partition))
+        {
+            let Some(batch) = BatchRef::verify(batch).filter(|_| offset <= *end) else {
+                bail!(
+                    Corrupt,
+                    "the journal does not continue {id} at offset {end}"
+                );
+            };
+            *end = (offset + batch.next_offset() - batch.base_offset()).max(*end);
+        }
+        Ok(())
+    };
+    let replayed = StoredReplica::open(cluster, shard)
+        .and_then(|replica| replica.map(|it| it.replay(&mut extend)).transpose());
+    let state = replayed.map_err(|it| with_advice(it.attach(InShard(shard)), cluster))?;
+    for (key, row) in state.iter().flat_map(|state| &state.shard.logs) {
+        if let Some((id, end)) = ends.get(key) {
+            ensure_complete(id, *end, row.end)?;
+        }
     }
+    Ok(())
+}
+
+/// Fails if a partition lacks records that are older than the journal of its shard.
+fn ensure_complete(id: &TopicPartition, end: u64, expected_end: u64) -> Result<()> {
+    if end < expected_end {
+        bail!(
+            Corrupt,
+            "{id} ends at offset {end}, but its shard has stored records up to offset {expected_end}"
+        );
+    }
+    Ok(())
 }
 
 /// Describes something that a `newer` catalog has and `own` lacks. Added partitions do not count,
@@ -640,6 +664,13 @@ impl<'a> Logs<'a> {
         if let Some(state) = replayed.map_err(|error| error.attach(InShard(shard)))? {
             self.lacks_topics |= has_skipped && state.shard.catalog_len > self.catalog_len;
             self.merge_purges(state.shard.purges());
+            let rows = state.shard.logs.iter();
+            for (&(topic_id, number), row) in rows.filter(|(key, _)| !contradicted.contains(key)) {
+                if let Some(log) = self.find(topic_id, number)? {
+                    let complete = ensure_complete(log.id(), log.log_end_offset(), row.end);
+                    complete.map_err(|error| error.attach(InShard(shard)))?;
+                }
+            }
         }
         Ok(())
     }
@@ -654,8 +685,7 @@ impl<'a> Logs<'a> {
         before_copy: &mut dyn FnMut(u32) -> Result<()>,
     ) -> Result<()> {
         self.merge_purges(other.catalog.purges.clone());
-        let all_shards = (1..=SHARD_COUNT_MAX).collect();
-        other.for_each_partition(&all_shards, |found, number| {
+        let take = |found: &Topic, number| {
             let Some(topic) = self.topics.get(&found.id()).cloned() else {
                 return Ok(());
             };
@@ -679,7 +709,8 @@ impl<'a> Logs<'a> {
             drop(own);
             before_copy(shard)?;
             copy_log(&source, &topic, number)
-        })
+        };
+        other.read(|source| for_each_partition(source, take))
     }
 
     /// Removes the offsets of topics that are gone, and moves those beyond an end back to it.

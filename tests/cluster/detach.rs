@@ -1,6 +1,6 @@
 //! The way back from a lost majority, and the backups of a cluster.
 
-use crate::servers::{Server, open_all, open_at, three, values};
+use crate::servers::{Server, open, open_all, open_at, three, values};
 use crate::support::size;
 use crate::support::wait::{try_within, wait_for};
 use annals::cluster::{Cluster, DetachReport, MemoryNetwork};
@@ -419,6 +419,66 @@ fn a_damaged_replica_replaces_no_good_one() -> Result<()> {
     let report = wait_for("lock", || Cluster::detach_in(old.root(), &[]).ok());
     assert!(report.partitions.iter().all(|it| it.has_replica));
     assert_filled(&Broker::options().open_in(old.root())?)
+}
+
+#[test]
+fn a_partition_that_has_lost_its_files_is_never_taken_for_complete() -> Result<()> {
+    let (network, mut servers) = three();
+    kill(servers.remove(0));
+    let Server { broker, disk, .. } = &servers[0];
+    fill(broker)?;
+    let older = disk.after_kill();
+    let log = broker.topic("orders")?.partition(0)?;
+    log.append([Record::new("later")]).wait()?;
+    assert_eq!(values(broker, "orders").len(), 31);
+    broker.close()?;
+
+    // After a start, a broker writes checkpoints. Only then do its journals lack the records.
+    let restarted = open(&network, 2, disk.after_kill());
+    let (whole, emptied) = wait_for("a refusal to detach an incomplete directory", || {
+        let whole = restarted.disk.after_kill();
+        let emptied = whole.after_kill();
+        let orders = emptied.root().open_directory("orders").unwrap();
+        orders.remove_directory("0").unwrap();
+        orders.create_directory("0").unwrap();
+        let refused = detach(&emptied.after_kill()).err()?.to_string();
+        refused
+            .contains("orders-0 ends")
+            .then_some((whole, emptied))
+    });
+    let refused = Cluster::detach_in(older.root(), &[emptied.root()]).unwrap_err();
+    assert!(refused.to_string().contains("orders-0 ends"), "{refused}");
+
+    let own = emptied.after_kill();
+    Cluster::detach_in(own.root(), &[whole.root()])?;
+    let alone = Broker::options().open_in(own.root())?;
+    assert_eq!(values(&alone, "orders").len(), 31);
+    Ok(())
+}
+
+/// The user then names it among the others, so it must still have all its records.
+#[test]
+fn a_directory_that_is_refused_keeps_a_topic_whose_deletion_is_in_doubt() -> Result<()> {
+    let (_network, servers) = three();
+    fill(&servers[0].broker)?;
+    let leader = wait_for("a leader", || {
+        servers[0].cluster.describe().ok()?.catalog.leader
+    });
+    let leader = &servers[leader as usize - 1];
+    assert_eq!(values(&leader.broker, "orders").len(), 30);
+    leader.is_silent.store(true, Ordering::Relaxed);
+    let broker = leader.broker.clone();
+    thread::spawn(move || broker.delete_topic("orders"));
+    let disk = wait_for("the deletion in the journal", || {
+        let disk = leader.disk.after_kill();
+        let (report, _) = detach(&disk.after_kill()).ok()?;
+        report.partitions.is_empty().then_some(disk)
+    });
+
+    let of_no_cluster = SimDisk::new(7);
+    Cluster::detach_in(disk.root(), &[of_no_cluster.root()]).unwrap_err();
+    assert!(disk.root().names()?.iter().any(|name| name == "orders"));
+    Ok(())
 }
 
 /// Such a backup has the partitions as they are, and none of the records that only the journal has.
