@@ -395,7 +395,7 @@ impl Assigned {
                     };
                     let start = match reset {
                         Reset::Earliest => StartAt::Earliest,
-                        Reset::Latest => StartAt::Latest,
+                        Reset::Latest => self.progress.latest_for(self.position),
                         Reset::Error => return Err(error.at(&self.partition)),
                     };
                     let from_offset = self.position;
@@ -421,6 +421,7 @@ impl Assigned {
                     } else if has_unsettled {
                         // An abort has to bring back those of these records that still exist.
                         self.progress = earlier;
+                        self.progress.reset_to = self.position;
                     }
                     self.announce_reset(options, from_offset, &error);
                     if reset == Reset::Latest && options.commits_start() && !has_unsettled {

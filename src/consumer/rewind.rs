@@ -49,6 +49,8 @@ pub(super) struct Progress {
     held_end: u64,
     /// Moved here from [`Marks::in_doubt`] by a poll. The partition is not read while this is set.
     awaited: Option<u64>,
+    /// Where the last reset has gone while records before it were not settled.
+    pub(super) reset_to: u64,
     /// The offset of the last rewind, and the count of rewinds in a row to that offset.
     rewinds: (u64, u32),
 }
@@ -83,6 +85,16 @@ impl Progress {
     pub(super) fn settle(&self, offset: u64) {
         let mut marks = self.marks.lock();
         marks.settled = marks.settled.max(offset);
+    }
+
+    /// Where a reset from `position` to the end goes. If an abort has rewound the consumer to before
+    /// an earlier reset, the records that it has got since that one have to come again.
+    pub(super) fn latest_for(&self, position: u64) -> StartAt {
+        if position < self.reset_to {
+            StartAt::Offset(self.reset_to)
+        } else {
+            StartAt::Latest
+        }
     }
 
     pub(super) fn has_commit(&self) -> bool {

@@ -1450,3 +1450,24 @@ fn an_abort_brings_back_the_records_that_a_reset_to_the_end_has_passed() -> Resu
     assert_eq!(copier.copied(), [0, 7, 8]);
     Ok(())
 }
+
+#[test]
+fn an_abort_brings_back_the_records_that_came_after_a_reset_to_the_end() -> Result<()> {
+    let copier = Copier::new(manual(), 1, 1)?;
+    let mut producer = copier.producer()?;
+    let options = copier.member().reset_below_start(Reset::Latest);
+    let mut consumer = options.transactional(&producer).build()?;
+    let transaction = copier.begin(&mut producer, &consumer.poll_now()?)?;
+    append(&copier.source, 0, [1, 2]);
+    copier.source.partition(0)?.delete_records(2)?;
+    assert!(consumer.poll_now()?.is_empty());
+    append(&copier.source, 0, [7, 8]);
+    assert_eq!(consumer.poll_now()?.len(), 2);
+    drop(transaction);
+
+    // The first poll only commits the position after the reset.
+    assert!(consumer.poll_now()?.is_empty());
+    copier.finish(&mut producer, &mut consumer);
+    assert_eq!(copier.copied(), [7, 8]);
+    Ok(())
+}
