@@ -122,6 +122,9 @@ struct State {
     profile: Profile,
     /// The member has found `id` in the coordinator. If it is missing later, it was removed.
     has_joined: bool,
+    /// A join with `id` may still be applied, because its outcome is unknown and no later command
+    /// has had one. Under a new id, the member would leave a second one behind that never polls.
+    is_join_in_doubt: bool,
     /// Why the cluster has refused the member. The next poll returns this.
     refusal: Option<Error>,
     /// The coordinator may not have the subscription of `profile`.
@@ -204,6 +207,7 @@ impl Member {
                 previous: None,
                 profile,
                 has_joined: false,
+                is_join_in_doubt: false,
                 refusal: None,
                 must_subscribe: false,
                 released: BTreeMap::new(),
@@ -272,6 +276,9 @@ impl Member {
         // Submit nothing while a command is in flight. Its outcome causes another poll.
         let is_idle = state.in_flight == 0;
         let Some((members, presence)) = members.zip(presence) else {
+            if is_idle && state.has_joined && state.is_join_in_doubt {
+                return Ok(Step::Submit(Action::Leave));
+            }
             if is_idle {
                 return Ok(Step::Submit(state.join()));
             }
@@ -358,7 +365,8 @@ impl Member {
         }
         let presence = presence.filter(|presence| *presence != Presence::Away);
         // Keep the old id while commands are in flight, because their outcomes belong to that id.
-        if state.has_joined && presence.is_none() && state.in_flight == 0 {
+        let is_settled = state.in_flight == 0 && !state.is_join_in_doubt;
+        if state.has_joined && presence.is_none() && is_settled {
             let id = self.group.groups.new_member_id(&state.profile.client_id);
             let mut inboxes = self.group.inboxes.lock();
             inboxes.remove(&state.id);
@@ -641,6 +649,13 @@ impl Done for Outcome {
         let is_outage = result.as_ref().is_err_and(|error| {
             [ErrorKind::Unavailable, ErrorKind::OutcomeUnknown].contains(&error.kind())
         });
+        match result.as_ref().map_err(Error::kind) {
+            Ok(_) | Err(ErrorKind::Fenced) => state.is_join_in_doubt = false,
+            Err(ErrorKind::OutcomeUnknown) if matches!(action, Action::Join { .. }) => {
+                state.is_join_in_doubt = true;
+            }
+            Err(_) => {}
+        }
         match (action, result) {
             // Retry these commands here, because no poll will come to repeat them.
             (Action::Leave, _) if is_outage => return drop(member.submit(state, Action::Leave)),

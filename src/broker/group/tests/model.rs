@@ -167,30 +167,39 @@ impl Model {
         true
     }
 
+    /// Fails all commands in flight. The outcome of the first one is unknown.
+    fn lose_majority(&mut self) {
+        let failed = std::mem::take(&mut *self.queue.0.lock());
+        for (index, (command, done)) in failed.into_iter().enumerate() {
+            if index == 0 {
+                self.unknown = Some(command);
+                done.done(Err(error!(OutcomeUnknown, "no majority")));
+            } else {
+                done.done(Err(error!(Unavailable, "no majority")));
+            }
+        }
+    }
+
+    fn apply_unknown(&mut self) {
+        self.unknown.take().iter().for_each(|it| _ = self.apply(it));
+    }
+
+    /// The members hear of this only by a snapshot.
+    fn disconnect(&mut self) {
+        let command = Command::Disconnect(Host::default());
+        let mut coordinator = self.groups.coordinator.lock();
+        coordinator.apply(&command, &|_| None, 0).unwrap();
+        coordinator.take_events();
+        drop(coordinator);
+        self.groups.notify_all();
+        self.views.values_mut().for_each(|it| it.is_in_doubt = true);
+    }
+
     fn disturb(&mut self, random: &mut Rng) {
         match random.u8(..40) {
-            0..2 => {
-                let failed = std::mem::take(&mut *self.queue.0.lock());
-                for (index, (command, done)) in failed.into_iter().enumerate() {
-                    if index == 0 {
-                        self.unknown = Some(command);
-                        done.done(Err(error!(OutcomeUnknown, "no majority")));
-                    } else {
-                        done.done(Err(error!(Unavailable, "no majority")));
-                    }
-                }
-            }
-            2..12 => self.unknown.take().iter().for_each(|it| _ = self.apply(it)),
-            12 => {
-                // The member hears of this only by a snapshot.
-                let command = Command::Disconnect(Host::default());
-                let mut coordinator = self.groups.coordinator.lock();
-                coordinator.apply(&command, &|_| None, 0).unwrap();
-                coordinator.take_events();
-                drop(coordinator);
-                self.groups.notify_all();
-                self.views.values_mut().for_each(|it| it.is_in_doubt = true);
-            }
+            0..2 => self.lose_majority(),
+            2..12 => self.apply_unknown(),
+            12 => self.disconnect(),
             _ => while random.u8(..4) > 0 && self.complete_one() {},
         }
     }
@@ -461,6 +470,25 @@ fn a_partition_has_one_owner_whoever_comes_and_goes() {
 #[test]
 fn a_partition_has_one_owner_although_commands_are_late_or_lost() {
     run("groups of a cluster beside a model", true);
+}
+
+#[test]
+fn a_join_that_is_applied_after_a_disconnection_leaves_no_member_behind() {
+    // Some of these members are static.
+    for seed in 0..10 {
+        let mut model = Model::new(true);
+        model.join(&mut Rng::with_seed(seed));
+        // The member repeats its join, and the first one is applied meanwhile.
+        model.lose_majority();
+        model.poll(1, false);
+        model.apply_unknown();
+        model.poll(1, false);
+        model.lose_majority();
+        model.disconnect();
+        model.poll(1, false);
+        model.apply_unknown();
+        model.settle();
+    }
 }
 
 #[test]
