@@ -90,7 +90,7 @@ pub(crate) trait Backend: PartitionSource {
         Ok(Vec::new())
     }
 
-    /// The topic with the committed offsets, which monitoring tools read. A cluster has none.
+    /// The topic with the committed offsets, which monitoring tools read. A cluster stores none.
     #[cfg(feature = "kafka")]
     fn offsets_topic(&self, _: &Broker, _create: bool) -> Result<Option<Topic>> {
         Ok(None)

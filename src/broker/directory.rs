@@ -279,16 +279,20 @@ impl TopicDirectory {
         if found.is_some() || !create {
             return Ok(found);
         }
+        let id = self.shared().random.lock().u128(1..);
+        self.create_offsets_topic(id).map(Some)
+    }
+
+    pub(super) fn create_offsets_topic(&self, id: u128) -> Result<Topic> {
         let options = TopicOptions::new()
             .segment_bytes_max(OFFSETS_SEGMENT_BYTES_MAX)
             .compaction(Compaction::ByKey(Duration::from_secs(86_400)));
-        let definition = TopicDefinition::new(self.shared().random.lock().u128(1..), options);
+        let definition = TopicDefinition::new(id, options);
         match self.create(OFFSETS_TOPIC, &definition, Creator::Annals) {
             // Another thread has been faster.
             Err(error) if error.kind() == ErrorKind::AlreadyExists => self.get(OFFSETS_TOPIC),
             created => created,
         }
-        .map(Some)
     }
 
     pub(super) fn create(

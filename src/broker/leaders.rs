@@ -1,6 +1,7 @@
 //! What servers and coordinators know of the other brokers.
 
 use crate::broker::topic::Topic;
+use crate::storage::topic_kind::OFFSETS_TOPIC;
 use std::collections::BTreeMap;
 
 /// The brokers, and which of them leads each partition.
@@ -103,6 +104,16 @@ impl Leaders {
                 epoch: 0,
                 replicas: vec![Self::ALONE],
                 in_sync: vec![Self::ALONE],
+            };
+        }
+        if topic.name() == OFFSETS_TOPIC {
+            // The coordinator serves a copy of its offsets.
+            let leader = self.coordinator();
+            return Leadership {
+                leader,
+                epoch: self.controller_epoch,
+                replicas: Vec::from_iter(leader),
+                in_sync: Vec::from_iter(leader),
             };
         }
         let shard = self.shards.get(&topic.shard_of(partition));

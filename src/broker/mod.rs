@@ -883,6 +883,12 @@ impl Broker {
         self.backend().offsets_topic(self, create)
     }
 
+    /// Creates that topic with a given id, in a broker that is used for nothing else.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn create_offsets_topic(&self, id: u128) -> Result<Topic> {
+        self.directory()?.create_offsets_topic(id)
+    }
+
     /// As [`Groups::barrier`].
     pub(crate) fn coordinator_barrier(&self) -> Receipt<()> {
         self.inner.groups.barrier()

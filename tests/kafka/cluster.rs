@@ -415,6 +415,28 @@ fn one_broker_coordinates_even_if_some_run_no_server() {
 }
 
 #[test]
+fn a_monitor_reads_the_commits_from_each_coordinator_in_turn() {
+    const OFFSETS: &str = "__consumer_offsets";
+    let three = Three::start(3);
+    let mut position = 0;
+    for offset in [0x0123_4567_89ab_i64, 0x0ba9_8765_4321] {
+        let coordinator = three.coordinator();
+        let mut client = three.client(coordinator);
+        assert_eq!(client.topic(OFFSETS).partitions[0].leader_id, coordinator);
+        let response = client.call(8, groups::commit_request("orders", 0, offset));
+        assert_eq!(response.topics[0].partitions[0].error_code, 0);
+        position = wait_for("the commit", || {
+            let data = client.fetch(OFFSETS, 0, position);
+            assert_eq!(data.error_code, 0);
+            let mut numbers = data.records.as_ref()?.windows(8);
+            let has_commit = numbers.any(|bytes| bytes == offset.to_be_bytes());
+            has_commit.then_some(data.high_watermark)
+        });
+        three.faults.cut_off.store(coordinator as u32, SeqCst);
+    }
+}
+
+#[test]
 fn a_mixed_group_goes_on_at_the_next_coordinator_without_a_round() {
     let three = Three::start(3);
     let old = three.coordinator();

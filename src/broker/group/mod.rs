@@ -36,6 +36,8 @@ pub(crate) use local::{Accepted, Group, PendingCommit};
 pub(crate) use member::{Assignment, Member, MemberOptions, Membership, lost_while_late};
 pub(crate) use sequencer::Submission;
 pub(crate) use store::LogRecords;
+#[cfg(feature = "kafka")]
+pub(crate) use store::offset_change;
 #[cfg(feature = "cluster")]
 pub(crate) use store::replace_stored_offsets;
 

@@ -408,7 +408,11 @@ impl OffsetLog {
                         .get(&key)
                         .and_then(|unstored| unstored.stored.as_ref())
                     {
-                        entries.push(offset_change(&key, stored, self.upkeep.clock.timestamp()));
+                        entries.push(offset_change(
+                            &key,
+                            Some(stored),
+                            self.upkeep.clock.timestamp(),
+                        ));
                     }
                     unstored.entry(key).or_insert(Unstored {
                         stored,
@@ -448,7 +452,7 @@ impl OffsetLog {
         entries.extend(
             earlier
                 .iter()
-                .map(|(key, (_, committed))| offset_change(key, committed, now)),
+                .map(|(key, (_, committed))| offset_change(key, Some(committed), now)),
         );
         drop(state);
         drop(coordinator);
@@ -660,10 +664,11 @@ fn all_records(log: &StateLog) -> LogRecords {
     (log.partition().clone(), log.end())
 }
 
-fn offset_change(key: &Key, committed: &Committed, now: Timestamp) -> Change {
+/// The record for an offset, or its tombstone.
+pub(crate) fn offset_change(key: &Key, committed: Option<&Committed>, now: Timestamp) -> Change {
     Change {
         key: encode_key(key),
-        value: Some(encode_offset(committed, now)),
+        value: committed.map(|committed| encode_offset(committed, now)),
     }
 }
 
@@ -687,7 +692,7 @@ pub(crate) fn replace_stored_offsets(
     for (name, group) in &offsets.groups {
         for (partition, committed) in &group.partitions {
             let key = (name.clone(), Some(partition.clone()));
-            entries.push(offset_change(&key, committed, now));
+            entries.push(offset_change(&key, Some(committed), now));
         }
     }
     let mut log = StateLog::open(log.clone(), Form::Plain)?;

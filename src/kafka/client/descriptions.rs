@@ -63,12 +63,13 @@ pub(super) fn list_at_coordinators<R: Api>(
 /// The broker that coordinates all groups in a cluster of annals. The metadata of annals also lists
 /// brokers that are down, so a listing must not depend on the other brokers.
 ///
-/// `None` for Apache Kafka, which spreads the groups over the leaders of its offsets topic.
+/// `None` for Apache Kafka, which spreads the groups over the many partitions of its offsets topic.
 fn only_coordinator(network: &Network) -> Result<Option<i32>> {
     let topics = network
         .metadata(Target::Any, Some(&[OFFSETS_TOPIC.into()]))?
         .topics;
-    if only(topics)?.error_code != UNKNOWN_TOPIC_OR_PARTITION {
+    let topic = only(topics)?;
+    if topic.error_code != UNKNOWN_TOPIC_OR_PARTITION && topic.partitions.len() != 1 {
         return Ok(None);
     }
     let request = message!(FindCoordinatorRequest {

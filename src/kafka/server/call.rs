@@ -17,6 +17,7 @@ use crate::kafka::server::leaders::ClusterView;
 use crate::kafka::server::ledger::Ledger;
 use crate::kafka::server::listener::Port;
 use crate::kafka::server::memory::{Memory, Reservation};
+use crate::kafka::server::offsets_topic::OffsetsTopic;
 use crate::kafka::server::options::KafkaOptions;
 use crate::kafka::server::scram::{Challenge, Hash};
 use crate::kafka::server::shares::{EventLimit, Principal, shorten};
@@ -62,6 +63,7 @@ pub(crate) struct Service {
     pub(crate) ledger: Ledger,
     pub(crate) stats: Arc<Stats>,
     pub(crate) group_settings: GroupSettingsStore,
+    pub(crate) offsets_topic: OffsetsTopic,
     pub(crate) gaps: Gaps,
     pub(crate) memory: Arc<Memory>,
     /// Limits how many batches are decompressed at a time. Each may expand to many megabytes.
@@ -175,6 +177,7 @@ impl Service {
             ledger: Ledger::new(broker),
             stats: Stats::of(broker),
             group_settings: GroupSettingsStore::new(broker),
+            offsets_topic: OffsetsTopic::default(),
             gaps: Gaps::default(),
             memory: Memory::new(options.memory_bytes_max),
             decompression: Memory::new(decompressed_bytes),
@@ -227,7 +230,7 @@ impl Service {
     /// Like [`Broker::topic`], and also finds the topic with the offsets.
     fn topic(&self, name: &str) -> Result<Topic> {
         if name == OFFSETS_TOPIC
-            && let Some(topic) = self.broker.offsets_topic(false)?
+            && let Some(topic) = self.offsets_topic.find(&self.broker)?
         {
             return Ok(topic);
         }
@@ -238,7 +241,7 @@ impl Service {
     pub(crate) fn list_topics(&self) -> Result<Vec<String>> {
         let mut names = self.broker.topics()?;
         // If it is damaged, it is listed, and has its error like any other topic.
-        if !matches!(self.broker.offsets_topic(false), Ok(None)) {
+        if !matches!(self.offsets_topic.find(&self.broker), Ok(None)) {
             let place = names.partition_point(|name| **name < *OFFSETS_TOPIC);
             names.insert(place, OFFSETS_TOPIC.to_owned());
         }

@@ -32,6 +32,7 @@ use crate::kafka::server::wire::{
 };
 use crate::record::{self, Isolation};
 use crate::storage::log::{FetchLimits, Fetched, OffsetQuery, Offsets, Purges};
+use crate::storage::topic_kind::OFFSETS_TOPIC;
 use crate::sys::receipt::Durability;
 use std::sync::Arc;
 use std::task::Waker;
@@ -53,7 +54,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 const FETCH_VERSION_WITH_IDS: i16 = 13;
 
 pub(crate) async fn fetch(mut call: Call, request: FetchRequest) -> crate::Result<FetchResponse> {
-    if request.session_id != 0 && request.session_epoch > 0 {
+    if request.session_epoch > 0 {
         return Ok(message!(FetchResponse {
             error_code: codes::FETCH_SESSION_ID_NOT_FOUND
         }));
@@ -175,9 +176,14 @@ impl Read {
     ) -> Answer<PartitionData> {
         let known_epoch = wanted.current_leader_epoch;
         let (partition, epoch) = call.cluster().open(topic, wanted.partition, known_epoch)?;
-        let Ok(from) = u64::try_from(wanted.fetch_offset) else {
+        let Ok(mut from) = u64::try_from(wanted.fetch_offset) else {
             refuse!(OFFSET_OUT_OF_RANGE, "the offset is negative");
         };
+        if topic.name() == OFFSETS_TOPIC {
+            call.service().offsets_topic.update(call.broker())?;
+            // The client may come from the copy of an earlier coordinator.
+            from = from.max(partition.log_start_offset());
+        }
         let bytes_max = usize::try_from(wanted.partition_max_bytes).unwrap_or(0);
         let limits = FetchLimits {
             bytes_max: bytes_max.min(response_bytes_max.saturating_sub(self.bytes)),
@@ -234,7 +240,8 @@ impl Read {
             partition_index: wanted.partition,
             high_watermark: to_i64(log_end),
             last_stable_offset: to_i64(stable_end),
-            aborted_transactions: Some(aborted.into_iter().map(describe).collect()),
+            aborted_transactions: (isolation == Isolation::ReadCommitted)
+                .then(|| aborted.into_iter().map(describe).collect()),
             log_start_offset: to_i64(log_start),
             records: Some(batches.into()),
             unknown_tagged_fields: protocol::purges::encode(purges),
@@ -329,10 +336,7 @@ pub(crate) async fn list_offsets(call: Call, request: ListOffsetsRequest) -> Lis
         let topic = call.visible_topic(&wanted.name);
         let mut partitions = Vec::new();
         for wanted in &wanted.partitions {
-            let found = match &topic {
-                Ok(topic) => list_offset(&call, topic, wanted, isolation).await,
-                Err(refusal) => Err(refusal.clone()),
-            };
+            let found = list_offset(&call, &topic, wanted, isolation).await;
             let error_code = code(&found);
             let mut partition = found.unwrap_or_default();
             partition.partition_index = wanted.partition_index;
@@ -349,16 +353,17 @@ pub(crate) async fn list_offsets(call: Call, request: ListOffsetsRequest) -> Lis
 
 async fn list_offset(
     call: &Call,
-    topic: &Topic,
+    topic: &Answer<Topic>,
     wanted: &ListOffsetsPartition,
     isolation: Isolation,
 ) -> Answer<ListOffsetsPartitionResponse> {
-    let query = match wanted.timestamp {
-        LATEST | EARLIEST | EARLIEST_LOCAL | LATEST_TIERED => OffsetQuery::Ends,
-        MAX_TIMESTAMP => OffsetQuery::MaxTimestamp,
-        time @ 0.. => OffsetQuery::Time(time),
-        other => refuse!(UNSUPPORTED_VERSION, "{other} is no timestamp"),
+    let query = match (wanted.timestamp, call.version) {
+        (LATEST | EARLIEST, _) | (EARLIEST_LOCAL, 8..) | (LATEST_TIERED, 9..) => OffsetQuery::Ends,
+        (MAX_TIMESTAMP, 7..) => OffsetQuery::MaxTimestamp,
+        (time @ 0.., _) => OffsetQuery::Time(time),
+        (other, _) => refuse!(UNSUPPORTED_VERSION, "{other} is no timestamp"),
     };
+    let topic = topic.as_ref().map_err(Clone::clone)?;
     let (cluster, known_epoch) = (call.cluster(), wanted.current_leader_epoch);
     let (partition, epoch) = cluster.open(topic, wanted.partition_index, known_epoch)?;
     let offsets = acknowledged_offsets(call, topic, partition, query).await?;
@@ -385,6 +390,9 @@ async fn acknowledged_offsets(
     partition: Partition,
     query: OffsetQuery,
 ) -> Answer<Offsets> {
+    if topic.name() == OFFSETS_TOPIC {
+        call.service().offsets_topic.update(call.broker())?;
+    }
     let level = topic.options().read_level;
     // With acks=1, a lone broker acknowledges records before they are visible at this level.
     sync_before(call, &partition, level, u64::MAX).await?;
@@ -459,5 +467,6 @@ async fn end_of_epoch(
 ) -> Answer<(i32, i64)> {
     let (partition, epoch) = cluster.open(topic, wanted.partition, wanted.current_leader_epoch)?;
     let offsets = acknowledged_offsets(call, topic, partition, OffsetQuery::Ends).await?;
-    Ok((wanted.leader_epoch.min(epoch), to_i64(offsets.log_end)))
+    // Kafka names no epoch if it does not know the client's. The client would then reset its offset.
+    Ok((wanted.leader_epoch.clamp(0, epoch), to_i64(offsets.log_end)))
 }

@@ -39,6 +39,7 @@ mod listener;
 mod memory;
 mod metadata;
 mod offsets;
+mod offsets_topic;
 mod options;
 mod partition_lists;
 mod produce;
