@@ -815,8 +815,15 @@ fn an_instance_id_is_free_when_its_member_has_left() {
     let fixture = Fixture::new();
     let mut old = Modern::join(&fixture, "old", Some("one")).unwrap();
     assert_eq!(Modern::join(&fixture, "new", Some("one")).err(), Some(111));
-    old.epoch = -2;
-    old.heartbeat(None).unwrap();
+    let mut leave = first_heartbeat("old");
+    leave.member_epoch = -2;
+    assert_eq!(
+        old.send(leave.clone()),
+        Err(42),
+        "it has to name its instance"
+    );
+    leave.instance_id = Some("one".into());
+    old.send(leave).unwrap();
     let new = Modern::join(&fixture, "new", Some("one")).unwrap();
     assert_eq!((new.assigned, member_count(&fixture)), (vec![0, 1], 1));
 }

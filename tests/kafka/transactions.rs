@@ -176,16 +176,16 @@ fn requests_out_of_order_get_the_codes_of_kafka() {
         assert_eq!(response.error_code, 50);
     }
     let mut producer = Producer::new(fixture.client(), 60_000);
-    assert_eq!([producer.end(true), producer.write(0, 0)], [48, 48]);
+    assert_eq!([producer.end(true), producer.write(0, 0)], [48, 120]);
     assert_eq!(producer.add_offset(1, NO_MEMBER), 48);
     assert_eq!(producer.add(&[0, 9]), [55, 3]);
     assert_eq!(producer.state(), "Empty");
 
     assert_eq!(producer.add(&[0]), [0]);
-    assert_eq!([producer.write(0, 0), producer.write(1, 0)], [0, 48]);
+    assert_eq!([producer.write(0, 0), producer.write(1, 0)], [0, 120]);
     assert_eq!(settled_count(&fixture.broker, 0), None);
     assert_eq!([true, true, false].map(|it| producer.end(it)), [0, 0, 48]);
-    assert_eq!(producer.write(0, 3), 48);
+    assert_eq!(producer.write(0, 3), 120);
     assert_eq!(producer.add(&[0]), [0]);
     assert_eq!([producer.write(0, 3), producer.end(false)], [0, 0]);
     assert_eq!(settled_count(&fixture.broker, 0), Some(3));

@@ -94,6 +94,7 @@ pub(crate) const UNRELEASED_INSTANCE_ID: i16 = 111;
 pub(crate) const UNSUPPORTED_ASSIGNOR: i16 = 112;
 pub(crate) const STALE_MEMBER_EPOCH: i16 = 113;
 pub(crate) const MISMATCHED_ENDPOINT_TYPE: i16 = 114;
+pub(crate) const UNSUPPORTED_ENDPOINT_TYPE: i16 = 115;
 pub(crate) const TRANSACTION_ABORTABLE: i16 = 120;
 pub(crate) const INVALID_REGULAR_EXPRESSION: i16 = 128;
 

@@ -3,6 +3,7 @@
 use crate::kafka::protocol::wire::describe_configs_response::DescribeConfigsResourceResult as Entry;
 use crate::storage::settings::{Compaction, Retention, SettingKind, TopicOptions, TopicSetting};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The types of resources.
@@ -47,7 +48,10 @@ impl Type {
             Self::Long => text.parse::<i64>().ok()?.to_string(),
             // As in Java, a whole number has a fraction.
             Self::Double => format!("{:?}", text.parse::<f64>().ok()?),
-            Self::List => Vec::from_iter(items(text)).join(","),
+            Self::List => {
+                let mut seen = BTreeSet::new();
+                Vec::from_iter(items(text).filter(|item| seen.insert(*item))).join(",")
+            }
         })
     }
 }
@@ -166,12 +170,16 @@ fn parse_value(row: &TopicSetting, text: &str) -> Option<Value> {
     let number = match row.kind {
         SettingKind::Choice(_) => {
             // A word that Kafka spells differently is refused in its stored form.
-            let word = Value::from(text.to_lowercase());
+            let word = Value::from(text);
             return (word == show_value(row, &word)).then_some(word);
         }
         SettingKind::Percent => {
             let ratio: f64 = text.parse().ok().filter(|it| (0.0..=1.0).contains(it))?;
             (ratio * 100.0).round() as u64
+        }
+        // Kafka takes any negative size for no limit.
+        _ if row.kafka == Some("retention.bytes") && text.parse::<i64>().ok()? < 0 => {
+            return Some(Value::Null);
         }
         _ => text.parse().ok()?,
     };

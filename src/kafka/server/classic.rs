@@ -87,7 +87,7 @@ async fn join(
         }
     })?;
     if id.is_empty() {
-        let new_id = new_member_id(call)?;
+        let new_id = new_member_id(instance.unwrap_or(&profile.client_id))?;
         // Otherwise each retry of a client whose request has timed out would add another member.
         if call.version >= 4 && instance.is_none() {
             let mut offered = offered_ids.lock();
@@ -104,6 +104,13 @@ async fn join(
         *id = new_id;
     } else {
         group.note_heartbeat(id);
+        let repeat = |members: &Members| {
+            is_repeated(members, id, &profile)
+                .then(|| describe_generation(members, id, call.version))
+        };
+        if let Some(response) = group.read(repeat) {
+            return response;
+        }
         let action = match generation {
             Some(generation) => Action::Rejoin {
                 profile,
@@ -125,6 +132,21 @@ async fn join(
         })
     };
     group.wait_for(respond).await?
+}
+
+/// Whether a member has only missed its response, so that the others need not rebalance. As in
+/// Kafka, the leader of a stable group joins again because it wants to assign anew.
+fn is_repeated(members: &Members, id: &MemberId, profile: &Profile) -> bool {
+    let (Some(round), Some(member)) = (members.round(), members.get(id)) else {
+        return false;
+    };
+    let is_settled = match (round.phase, &round.leader) {
+        (Phase::Joining, _) | (_, None) => false,
+        (Phase::Syncing, Some(_)) => true,
+        (Phase::Stable, Some(leader)) => leader != id,
+    };
+    let old = &member.profile;
+    is_settled && old.assignors == profile.assignors && old.classic() == profile.classic()
 }
 
 fn to_profile(call: &Call, request: &JoinGroupRequest) -> Answer<Profile> {

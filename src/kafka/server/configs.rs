@@ -11,7 +11,9 @@ use crate::kafka::server::codes::{Answer, outcome};
 use crate::kafka::server::group_settings::GroupSettings;
 use crate::kafka::server::ledger::Limit;
 use crate::kafka::server::options::MissingTopics;
+use crate::kafka::server::partition_lists::named_once;
 use crate::kafka::server::quotas::claim;
+use crate::kafka::server::topics::blame_invalid_name;
 use crate::kafka::server::wire::describe_configs_request::DescribeConfigsResource;
 use crate::kafka::server::wire::describe_configs_response::{
     DescribeConfigsResourceResult as Entry, DescribeConfigsResult, DescribeConfigsSynonym,
@@ -90,9 +92,8 @@ fn describe_resource(call: &Call, resource: &DescribeConfigsResource) -> Answer<
     let name = resource.resource_name.as_str();
     match resource.resource_type {
         TOPIC => {
-            let stored = call
-                .topic(name, Operation::DescribeConfigs)?
-                .kafka_settings();
+            let topic = call.topic(name, Operation::DescribeConfigs);
+            let stored = blame_invalid_name(topic, name)?.kafka_settings();
             Ok(call.topic_settings(stored).describe().collect())
         }
         GROUP => {
@@ -168,7 +169,10 @@ pub(crate) async fn alter_configs(
     request: AlterConfigsRequest,
 ) -> AlterConfigsResponse {
     let mut response = AlterConfigsResponse::default();
-    for resource in request.resources {
+    let resources = named_once(&request.resources, |it| {
+        (it.resource_type, &it.resource_name)
+    });
+    for (resource, is_single) in resources {
         let given = resource.configs.iter();
         let given = given.map(|it| (SET, &*it.name, it.value.as_deref()));
         let alteration = Alteration {
@@ -176,12 +180,14 @@ pub(crate) async fn alter_configs(
             resets_others: true,
             is_validation: request.validate_only,
         };
-        let altered = alteration.apply(&call, resource.resource_type, &resource.resource_name);
+        let altered = is_single.and_then(|()| {
+            alteration.apply(&call, resource.resource_type, &resource.resource_name)
+        });
         let (error_code, error_message) = outcome(&altered);
         response.responses.push(message!(
             alter_configs_response::AlterConfigsResourceResponse {
                 resource_type: resource.resource_type,
-                resource_name: resource.resource_name,
+                resource_name: resource.resource_name.clone(),
                 error_code,
                 error_message,
             }
@@ -195,7 +201,10 @@ pub(crate) async fn incremental_alter_configs(
     request: IncrementalAlterConfigsRequest,
 ) -> IncrementalAlterConfigsResponse {
     let mut response = IncrementalAlterConfigsResponse::default();
-    for resource in request.resources {
+    let resources = named_once(&request.resources, |it| {
+        (it.resource_type, &it.resource_name)
+    });
+    for (resource, is_single) in resources {
         let changes = resource.configs.iter();
         let changes = changes.map(|it| (it.config_operation, &*it.name, it.value.as_deref()));
         let alteration = Alteration {
@@ -203,12 +212,14 @@ pub(crate) async fn incremental_alter_configs(
             resets_others: false,
             is_validation: request.validate_only,
         };
-        let altered = alteration.apply(&call, resource.resource_type, &resource.resource_name);
+        let altered = is_single.and_then(|()| {
+            alteration.apply(&call, resource.resource_type, &resource.resource_name)
+        });
         let (error_code, error_message) = outcome(&altered);
         response.responses.push(message!(
             incremental_alter_configs_response::AlterConfigsResourceResponse {
                 resource_type: resource.resource_type,
-                resource_name: resource.resource_name,
+                resource_name: resource.resource_name.clone(),
                 error_code,
                 error_message,
             }
@@ -227,6 +238,7 @@ struct Alteration<'a> {
 
 impl Alteration<'_> {
     fn apply(&self, call: &Call, resource_type: i8, name: &str) -> Answer<()> {
+        self.check()?;
         match resource_type {
             TOPIC => self.apply_to_topic(call, name),
             GROUP => self.apply_to_group(call, name),
@@ -236,6 +248,20 @@ impl Alteration<'_> {
                 "resources of type {other} have no settings"
             ),
         }
+    }
+
+    /// Refuses changes that make no sense for any resource.
+    fn check(&self) -> Answer<()> {
+        let mut seen = HashSet::new();
+        for &(operation, name, value) in &self.changes {
+            if !seen.insert(name) {
+                refuse!(INVALID_REQUEST, "{name} is changed twice");
+            }
+            if operation != DELETE && value.is_none() {
+                refuse!(INVALID_REQUEST, "{name} needs a value");
+            }
+        }
+        Ok(())
     }
 
     fn apply_to_group(&self, call: &Call, name: &str) -> Answer<()> {
@@ -282,7 +308,7 @@ impl Alteration<'_> {
     }
 
     fn apply_to_topic(&self, call: &Call, name: &str) -> Answer<()> {
-        let topic = call.topic(name, Operation::AlterConfigs)?;
+        let topic = blame_invalid_name(call.topic(name, Operation::AlterConfigs), name)?;
         let change = |stored| {
             let mut settings = call.topic_settings(stored);
             if self.resets_others {

@@ -184,12 +184,13 @@ impl<'a> GroupCall<'a> {
     }
 }
 
-/// Fails if the instance id that a member has sent belongs to another member by now.
+/// Fails if the instance id that a member has sent belongs to another member by now, or to none.
 pub(crate) fn ensure_instance(members: &Members, id: &str, instance: Option<&str>) -> Answer<()> {
     match members.find_instance(instance) {
         Some(holder) if **holder != *id => {
             refuse!(FENCED_INSTANCE_ID, "another member has this instance id")
         }
+        None if instance.is_some() => Err(unknown_member()),
         _ => Ok(()),
     }
 }
@@ -212,10 +213,11 @@ pub(crate) fn client_id(call: &Call) -> Arc<str> {
     letters.take(CLIENT_ID_CHARS_MAX).collect::<String>().into()
 }
 
-/// An id that no member has had, and that no other client can guess.
-pub(crate) fn new_member_id(call: &Call) -> Answer<MemberId> {
+/// An id that begins with `name`, that no member has had, and that no other client can guess.
+pub(crate) fn new_member_id(name: &str) -> Answer<MemberId> {
     let random = u128::from_be_bytes(secret_bytes()?);
-    Ok(format!("{}-{random:032x}", client_id(call)).into())
+    let name = String::from_iter(name.chars().take(CLIENT_ID_CHARS_MAX));
+    Ok(format!("{name}-{random:032x}").into())
 }
 
 pub(crate) fn unknown_member() -> Refusal {

@@ -70,6 +70,7 @@ pub(crate) async fn list_groups(call: Call, request: ListGroupsRequest) -> ListG
     let passes = |filter: &[StrBytes], value: &str| {
         filter.is_empty() || filter.iter().any(|it| it.eq_ignore_ascii_case(value))
     };
+    let may_see_all = call.may_see(Resource::Cluster);
     let mut response = ListGroupsResponse::default();
     for name in groups.names() {
         let group = groups.read_members(&name, |members| {
@@ -85,7 +86,7 @@ pub(crate) async fn list_groups(call: Call, request: ListGroupsRequest) -> ListG
         });
         if passes(&request.states_filter, &group.group_state)
             && passes(&request.types_filter, &group.group_type)
-            && call.may_see(Resource::Group(&name))
+            && (may_see_all || call.may_see(Resource::Group(&name)))
         {
             response.groups.push(group);
         }
@@ -205,6 +206,13 @@ fn describe_as_classic(call: &Call, members: &Members) -> Answer<DescribedGroup>
             member_assignment,
         }));
     }
+    // During a rebalance, these belong to no generation.
+    if members.is_all_classic() && !members.is_stable() {
+        group.protocol_data = StrBytes::default();
+        for member in &mut group.members {
+            member.member_metadata = Default::default();
+        }
+    }
     Ok(group)
 }
 
@@ -265,7 +273,7 @@ fn describe_as_consumer(call: &Call, members: &Members) -> Answer<consumer::Desc
             client_id: (*profile.client_id).into(),
             client_host: client_host(member),
             subscribed_topic_names: visible_names(call, named),
-            subscribed_topic_regex: pattern.map(|it| (*it.regex).into()),
+            subscribed_topic_regex: Some(pattern.map_or("", |it| &*it.regex).into()),
             assignment: to_assignment(members, &owned.remove(id).unwrap_or_default()),
             target_assignment: to_assignment(members, &targets.remove(id).unwrap_or_default()),
             member_type: (!member.is_classic()).into(),

@@ -56,11 +56,36 @@ pub(crate) async fn consumer_group_heartbeat(call: Call, request: Request) -> Re
     })
 }
 
+/// Refuses a request that is wrong in any state of its group.
+fn check(call: &Call, request: &Request) -> Answer<()> {
+    let is_blank = |text: Option<&str>| text.is_some_and(str::is_empty);
+    let has_topics =
+        request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
+    let owns_nothing = request.topic_partitions.as_ref().is_some_and(Vec::is_empty);
+    let expected = match request.member_epoch {
+        _ if request.group_id.is_empty() => "a group id",
+        _ if request.member_id.is_empty() && call.version > 0 => "a member id",
+        _ if is_blank(request.instance_id.as_deref()) => "an instance id that is not empty",
+        _ if is_blank(request.rack_id.as_deref()) => "a rack that is not empty",
+        JOIN if request.rebalance_timeout_ms < 0 => "a rebalance timeout of a new member",
+        JOIN if !has_topics => "topics or a pattern of a new member",
+        JOIN if !owns_nothing => "an empty list of partitions of a new member",
+        LEAVE_STATIC if request.instance_id.is_none() => "the instance id of a static member",
+        ..LEAVE_STATIC => "an epoch of -2 or more",
+        _ => {
+            let assignor = request.server_assignor.as_deref();
+            return to_assignors(assignor.unwrap_or(UNIFORM)).map(drop);
+        }
+    };
+    refuse!(INVALID_REQUEST, "expected {expected}")
+}
+
 async fn respond(call: &Call, request: &Request) -> Answer<Response> {
+    check(call, request)?;
     let group = GroupCall::begin(call, &request.group_id, Some(Operation::Read)).await?;
     let id = match request.member_epoch {
         // In version 0 the coordinator chooses the id.
-        JOIN if request.member_id.is_empty() => new_member_id(call)?,
+        JOIN if request.member_id.is_empty() => new_member_id(&client_id(call))?,
         _ => checked_id(&request.member_id)?,
     };
     let settings = call.service().group_settings.get(&group.name);
@@ -72,8 +97,7 @@ async fn respond(call: &Call, request: &Request) -> Answer<Response> {
             true
         }
         LEAVE | LEAVE_STATIC => return leave(&group, &id, request).await,
-        1.. => update(call, &group, &id, request, session_timeout).await?,
-        epoch => refuse!(INVALID_REQUEST, "no member has the epoch {epoch}"),
+        _ => update(call, &group, &id, request, session_timeout).await?,
     };
     let reported = request.topic_partitions.as_ref().map(|topics| {
         let mut reported = Partitions::new();
@@ -124,14 +148,6 @@ async fn join(
     request: &Request,
     session_timeout: Duration,
 ) -> Answer<()> {
-    let has_topics =
-        request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
-    if request.rebalance_timeout_ms < 0 || !has_topics {
-        refuse!(
-            INVALID_REQUEST,
-            "a member that joins needs a rebalance timeout, and topics or a pattern"
-        );
-    }
     let remote = Remote {
         address: call.session.client_address.ip().to_string().into(),
         rebalance_timeout: Duration::ZERO,

@@ -27,8 +27,9 @@ use std::collections::{BTreeSet, HashSet};
 /// The most partitions in a response to DescribeTopicPartitions. It is Kafka's default.
 const PAGE_PARTITIONS_MAX: u32 = 2000;
 
-/// The `endpoint_type` with which clients ask for brokers, and not for controllers.
+/// The values of `endpoint_type`.
 const BROKER_ENDPOINTS: i8 = 1;
+const CONTROLLER_ENDPOINTS: i8 = 2;
 
 pub(crate) async fn metadata(call: Call, request: MetadataRequest) -> Result<MetadataResponse> {
     // A closed broker must not name itself as the leader.
@@ -95,11 +96,10 @@ pub(crate) async fn metadata(call: Call, request: MetadataRequest) -> Result<Met
 
 fn find_or_create(call: &Call, request: &MetadataRequest, name: &str) -> Answer<Topic> {
     let options = &call.service().options;
-    let found = call.visible_topic(name);
+    let found = topics::blame_invalid_name(call.visible_topic(name), name);
     if code(&found) != codes::UNKNOWN_TOPIC_OR_PARTITION {
         return found;
     }
-    crate::broker::topic::check_name(name)?;
     if !request.allow_auto_topic_creation || options.missing_topics == MissingTopics::Refuse {
         return found;
     }
@@ -191,7 +191,10 @@ pub(crate) async fn describe_cluster(
 ) -> DescribeClusterResponse {
     if request.endpoint_type != BROKER_ENDPOINTS {
         return message!(DescribeClusterResponse {
-            error_code: codes::MISMATCHED_ENDPOINT_TYPE,
+            error_code: match request.endpoint_type {
+                CONTROLLER_ENDPOINTS => codes::MISMATCHED_ENDPOINT_TYPE,
+                _ => codes::UNSUPPORTED_ENDPOINT_TYPE,
+            },
             error_message: Some("this is a broker, and there are no separate controllers".into()),
         });
     }
@@ -221,13 +224,27 @@ pub(crate) async fn describe_topic_partitions(
     request: DescribeTopicPartitionsRequest,
 ) -> Result<DescribeTopicPartitionsResponse> {
     let names: BTreeSet<&str> = request.topics.iter().map(|it| &*it.name).collect();
-    let find = |name: &str| (name.to_owned(), call.visible_topic(name));
+    // As in Kafka, a cursor has to be at one of the topics that the request names.
+    let is_cursor_valid = request.cursor.as_ref().is_none_or(|cursor| {
+        cursor.partition_index >= 0 && (names.is_empty() || names.contains(&*cursor.topic_name))
+    });
+    let find = |name: &str| {
+        let found = if is_cursor_valid {
+            topics::blame_invalid_name(call.visible_topic(name), name)
+        } else {
+            Err(refusal!(INVALID_REQUEST, "the cursor is at no partition"))
+        };
+        (name.to_owned(), found)
+    };
     let topics = if names.is_empty() {
         call.visible_topics()?
     } else {
         names.into_iter().map(find).collect()
     };
-    let cursor = request.cursor.unwrap_or_default();
+    let cursor = request
+        .cursor
+        .filter(|_| is_cursor_valid)
+        .unwrap_or_default();
     let page_size = u32::try_from(request.response_partition_limit).unwrap_or(0);
     let mut room = page_size.clamp(1, PAGE_PARTITIONS_MAX);
     let (mut response, cluster) = (DescribeTopicPartitionsResponse::default(), call.cluster());

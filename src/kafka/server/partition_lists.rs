@@ -4,6 +4,7 @@
 //! message. So without these limits, a small request could cost much time and memory.
 
 use crate::Result;
+use crate::kafka::server::codes::Answer;
 use crate::kafka::server::wire::*;
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
@@ -73,6 +74,22 @@ impl PartitionLists for AlterReplicaLogDirsRequest {
         }
         remove_repeated(lists.into_iter(), |number: &i32| *number)
     }
+}
+
+/// Each item with a new name, and a refusal if a later item has that name, too.
+pub(crate) fn named_once<'a, T, Name: Eq + Hash>(
+    items: &'a [T],
+    name: impl Fn(&'a T) -> Name,
+) -> Vec<(&'a T, Answer<()>)> {
+    let (mut distinct, mut places) = (Vec::new(), HashMap::new());
+    for item in items {
+        let place = *places.entry(name(item)).or_insert(distinct.len());
+        match distinct.get_mut(place) {
+            Some((_, once)) => *once = Err(refusal!(INVALID_REQUEST, "it is named twice")),
+            None => distinct.push((item, Ok(()))),
+        }
+    }
+    distinct
 }
 
 /// A list of topics. In some requests it can be null.

@@ -8,6 +8,7 @@ use crate::kafka::server::gaps::NumberedBatch;
 use crate::kafka::server::memory::Reservation;
 use crate::kafka::server::scram::secret_bytes;
 use crate::kafka::server::topic_settings::ProduceRules;
+use crate::kafka::server::topics::blame_invalid_name;
 use crate::kafka::server::transactions::{init_transactional_id, transaction_of};
 
 use crate::broker::partition::{Condition, Partition};
@@ -317,7 +318,7 @@ pub(crate) async fn describe_producers(
     };
     let mut response = DescribeProducersResponse::default();
     for wanted in &request.topics {
-        let topic = call.topic(&wanted.name, Operation::Read);
+        let topic = blame_invalid_name(call.topic(&wanted.name, Operation::Read), &wanted.name);
         let find = |number| -> Answer<_> {
             let (partition, _) = call.cluster().open(&topic.clone()?, number, -1)?;
             Ok(partition.producers()?)

@@ -32,6 +32,9 @@ use crate::kafka::server::wire::{
 };
 use std::collections::BTreeSet;
 
+/// An election of the preferred leader, and one that may lose records.
+const ELECTION_TYPES: [i8; 2] = [0, 1];
+
 fn directory(call: &Call) -> String {
     call.broker().path().display().to_string()
 }
@@ -77,7 +80,7 @@ pub(crate) async fn describe_log_dirs(
     });
     let result = message!(DescribeLogDirsResult {
         log_dir: directory(&call).into(),
-        topics: topics.collect(),
+        topics: topics.filter(|it| !it.partitions.is_empty()).collect(),
     });
     Ok(message!(DescribeLogDirsResponse {
         results: vec![result]
@@ -101,9 +104,11 @@ pub(crate) async fn alter_replica_log_dirs(
             let topic = administered_topic(&call, &wanted.name);
             let answer = |partition_index| {
                 let found = (topic.clone()).and_then(|it| cluster.find(&it, partition_index));
-                let error_code = match found {
-                    Ok(_) if !is_own => codes::LOG_DIR_NOT_FOUND,
-                    found => code(&found),
+                let error_code = match code(&found) {
+                    codes::NONE | codes::UNKNOWN_TOPIC_OR_PARTITION if !is_own => {
+                        codes::LOG_DIR_NOT_FOUND
+                    }
+                    code => code,
                 };
                 message!(AlterReplicaLogDirPartitionResult {
                     partition_index,
@@ -126,6 +131,10 @@ pub(crate) async fn elect_leaders(
     request: ElectLeadersRequest,
 ) -> ElectLeadersResponse {
     let (mut response, cluster) = (ElectLeadersResponse::default(), call.cluster());
+    if !ELECTION_TYPES.contains(&request.election_type) {
+        response.error_code = codes::INVALID_REQUEST;
+        return response;
+    }
     // For a request without a list, Kafka leaves out the partitions that need no election.
     for wanted in request.topic_partitions.into_iter().flatten() {
         let topic = administered_topic(&call, &wanted.topic);
@@ -182,9 +191,12 @@ pub(crate) async fn alter_reassignments(
 
 fn reassign(cluster: &ClusterView, topic: &Topic, wanted: &ReassignablePartition) -> Answer<()> {
     let present = cluster.find(topic, wanted.partition_index)?.1.replicas;
+    let is_present = |wanted: &[i32]| {
+        wanted.len() == present.len() && present.iter().all(|it| wanted.contains(it))
+    };
     match &wanted.replicas {
         None => refuse!(NO_REASSIGNMENT_IN_PROGRESS, "there is nothing to cancel"),
-        Some(replicas) if BTreeSet::from_iter(replicas) == present.iter().collect() => Ok(()),
+        Some(replicas) if is_present(replicas) => Ok(()),
         Some(_) => refuse!(
             INVALID_REPLICA_ASSIGNMENT,
             "replicas move by shards: use `annals cluster move`"

@@ -26,11 +26,15 @@ const SYNC_DELAY_MS: i64 = 1000;
 
 const FLUSH_MESSAGES: &str = "flush.messages";
 const FLUSH_MS: &str = "flush.ms";
+const GZIP_LEVEL: &str = "compression.gzip.level";
 const MESSAGE_BYTES_MAX: &str = "max.message.bytes";
 const MIN_IN_SYNC: &str = "min.insync.replicas";
 const REMOTE_STORAGE: &str = "remote.storage.enable";
 const TIMESTAMP_AFTER_MAX: &str = "message.timestamp.after.max.ms";
 const TIMESTAMP_BEFORE_MAX: &str = "message.timestamp.before.max.ms";
+
+/// Kafka refuses a value below 1 for these, which the options would round up.
+const POSITIVE: [&str; 2] = ["max.compaction.lag.ms", "segment.ms"];
 
 /// One of Kafka's configs for which there is no option.
 struct Extra {
@@ -64,9 +68,10 @@ const EXTRAS: &[Extra] = {
         row(REMOTE_STORAGE,                            Boolean, "false",    0..=0),
 
         // These tune Kafka, or permit what annals never does. They change nothing for a client.
-        row("compression.gzip.level",                  Int,     "-1",       -1..=9),
+        row(GZIP_LEVEL,                                Int,     "-1",       -1..=9),
         row("compression.lz4.level",                   Int,     "9",        1..=17),
         row("compression.zstd.level",                  Int,     "3",        -131_072..=22),
+        row("errors.deadletterqueue.group.enable",     Boolean, "false",    0..=0),
         row("file.delete.delay.ms",                    Long,    "0",        0..=MAX),
         row("follower.replication.throttled.replicas", List,    "",         0..=0),
         row("index.interval.bytes",                    Int,     "4096",     0..=MAX),
@@ -74,6 +79,8 @@ const EXTRAS: &[Extra] = {
         row("local.retention.bytes",                   Long,    "-2",       -2..=MAX),
         row("local.retention.ms",                      Long,    "-2",       -2..=MAX),
         row("preallocate",                             Boolean, "false",    0..=0),
+        row("remote.copy.lag.bytes",                   Long,    "-1",       -1..=MAX),
+        row("remote.copy.lag.ms",                      Long,    "0",        -1..=MAX),
         row("remote.log.copy.disable",                 Boolean, "false",    0..=0),
         row("remote.log.delete.on.disable",            Boolean, "false",    0..=0),
         row("segment.index.bytes",                     Int,     "10485760", 4..=MAX),
@@ -90,6 +97,8 @@ impl Extra {
             numbers.is_some_and(|(one, other)| one.parse::<u32>().and(other.parse::<u32>()).is_ok())
         };
         match self.kind {
+            // Kafka has no level 0 of gzip.
+            _ if self.name == GZIP_LEVEL && text == "0" => false,
             Type::List => text == "*" || items(text).all(is_replica),
             Type::Int | Type::Long => text.parse().is_ok_and(|it| self.range.contains(&it)),
             Type::Boolean | Type::Double | Type::String => true,
@@ -202,6 +211,7 @@ impl TopicSettings {
             refuse!(INVALID_CONFIG, "{name} can have {VALUE_LEN_MAX} bytes");
         }
         let text = config.kind().normalize(value).filter(|text| match config {
+            Config::Option(_) if POSITIVE.contains(&name) && text.starts_with(['0', '-']) => false,
             Config::Option(setting) => setting.set(&mut self.values, text).is_some(),
             Config::Extra(extra) => extra.allows(text),
         });

@@ -1,11 +1,12 @@
 //! Creating and deleting topics, adding partitions, and deleting records.
 
 use crate::broker::Safeguards;
-use crate::broker::topic::Topic;
+use crate::broker::topic::{Topic, check_name};
 use crate::kafka::protocol::CLIENT_ID;
 use crate::kafka::server::access::{Operation, Resource};
 use crate::kafka::server::call::Call;
-use crate::kafka::server::codes::{Answer, code, outcome};
+use crate::kafka::server::codes::{self, Answer, code, outcome};
+use crate::kafka::server::partition_lists::named_once;
 use crate::kafka::server::quotas::{claim_partitions, ensure_topic_size};
 use crate::kafka::server::wire::create_partitions_request::CreatePartitionsTopic;
 use crate::kafka::server::wire::create_partitions_response::CreatePartitionsTopicResult;
@@ -26,7 +27,7 @@ use crate::kafka::server::wire::{
 use crate::storage::log::OffsetQuery;
 use crate::storage::settings::{KafkaConfigs, TopicDefinition, TopicOptions};
 use crate::sys::receipt::Durability;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The most topics that one request creates. Each has all of its settings in the response.
 const CREATED_TOPICS_MAX: usize = 10_000;
@@ -34,17 +35,12 @@ const CREATED_TOPICS_MAX: usize = 10_000;
 /// A count that the client leaves to the server.
 const DEFAULT: i32 = -1;
 
-/// Each item with a new name, and a refusal if a later item has that name, too.
-fn by_name<T>(items: &[T], name: impl Fn(&T) -> &StrBytes) -> Vec<(&T, Answer<()>)> {
-    let (mut distinct, mut places) = (Vec::new(), HashMap::new());
-    for item in items {
-        let place = *places.entry(name(item).as_str()).or_insert(distinct.len());
-        match distinct.get_mut(place) {
-            Some((_, once)) => *once = Err(refusal!(INVALID_REQUEST, "the topic is named twice")),
-            None => distinct.push((item, Ok(()))),
-        }
+/// For the few requests in which Kafka tells an invalid name from a missing topic.
+pub(crate) fn blame_invalid_name(found: Answer<Topic>, name: &str) -> Answer<Topic> {
+    if code(&found) == codes::UNKNOWN_TOPIC_OR_PARTITION {
+        check_name(name)?;
     }
-    distinct
+    found
 }
 
 pub(crate) async fn create_topics(
@@ -60,7 +56,7 @@ pub(crate) async fn create_topics(
         result.error_message = error_message;
         result
     };
-    let topics = by_name(&request.topics, |topic| &topic.name);
+    let topics = named_once(&request.topics, |topic| &topic.name);
     message!(CreateTopicsResponse {
         topics: topics.into_iter().map(create).collect()
     })
@@ -79,16 +75,19 @@ fn create_topic(
             "one request can create at most {CREATED_TOPICS_MAX} topics"
         );
     }
+    // This comes first, because programs create their topics at each start and ignore only this.
+    call.broker().check_new_topic(name)?;
     let defaults = call.service().options.topic_defaults;
     let partitions = partition_count(call, wanted)?.unwrap_or(defaults.partitions);
     let replica_count = cluster.replica_count();
     let mut settings = call.topic_settings((defaults.partitions(partitions), Default::default()));
-    for setting in &wanted.configs {
-        settings.set(&setting.name, setting.value.as_deref())?;
+    // The last value of a setting counts.
+    let configs = BTreeMap::from_iter(wanted.configs.iter().map(|it| (&*it.name, &it.value)));
+    for (name, value) in configs {
+        settings.set(name, value.as_deref())?;
     }
     let stored = settings.to_stored()?;
     let topic_id = if request.validate_only {
-        call.broker().check_new_topic(name)?;
         ensure_topic_size(call, partitions)?;
         Uuid::ZERO
     } else {
@@ -190,13 +189,15 @@ pub(crate) async fn delete_topics(
     call: Call,
     request: DeleteTopicsRequest,
 ) -> DeleteTopicsResponse {
-    let delete = |(name, topic_id): (Option<StrBytes>, Uuid)| {
-        let topic = match &name {
-            Some(name) => {
+    let delete = |(wanted, is_single): (&(Option<StrBytes>, Uuid), Answer<()>)| {
+        let (name, topic_id) = wanted.clone();
+        let topic = is_single.and_then(|()| match (&name, topic_id.is_zero()) {
+            (Some(name), true) => {
                 (call.visible_topic(name)).and_then(|_| call.topic(name, Operation::Delete))
             }
-            None => call.topic_by_id(topic_id),
-        };
+            (None, false) => call.topic_by_id(topic_id),
+            _ => refuse!(INVALID_REQUEST, "expected either a name or an id"),
+        });
         let deleted = topic.clone().and_then(|topic| {
             call.authorize(Operation::Delete, Resource::Topic(topic.name()))?;
             call.broker().delete_topic(topic.name())?;
@@ -218,8 +219,10 @@ pub(crate) async fn delete_topics(
     let names = request.topic_names.into_iter();
     let names = names.map(|name| (Some(name), Uuid::ZERO));
     let states = request.topics.into_iter().map(|it| (it.name, it.topic_id));
+    let all = Vec::from_iter(names.chain(states));
+    let distinct = named_once(&all, |(name, id)| (name, id.to_bytes()));
     message!(DeleteTopicsResponse {
-        responses: names.chain(states).map(delete).collect()
+        responses: distinct.into_iter().map(delete).collect()
     })
 }
 
@@ -236,7 +239,7 @@ pub(crate) async fn create_partitions(
             error_message,
         })
     };
-    let topics = by_name(&request.topics, |topic| &topic.name);
+    let topics = named_once(&request.topics, |topic| &topic.name);
     message!(CreatePartitionsResponse {
         results: topics.into_iter().map(grow).collect()
     })

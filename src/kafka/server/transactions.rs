@@ -42,6 +42,9 @@ use std::time::Duration;
 /// The longest wait of a batch for this broker to catch up with the coordinator.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// From this version of Produce on, clients know the code `TRANSACTION_ABORTABLE`.
+const ABORTABLE_PRODUCE_VERSION: i16 = 11;
+
 /// The most transactional ids that one command forgets.
 const FORGOTTEN_IDS_MAX: usize = 500;
 
@@ -77,6 +80,7 @@ struct ProducerCall<'a> {
 impl<'a> ProducerCall<'a> {
     async fn begin(call: &'a Call, id: &str) -> Answer<Self> {
         call.authorize(Operation::Write, Resource::TransactionalId(id))?;
+        ensure_id(id)?;
         Ok(Self {
             coordination: Coordination::begin(call).await?,
             id: id.into(),
@@ -126,6 +130,13 @@ impl<'a> ProducerCall<'a> {
         // The user has fewer ids than before, even if that is still more than its share.
         Ok(claim().ok().flatten())
     }
+}
+
+fn ensure_id(id: &str) -> Answer<()> {
+    if id.is_empty() {
+        refuse!(INVALID_REQUEST, "the transactional id is empty");
+    }
+    Ok(())
 }
 
 /// The code of an answer. From version `since` on, a fenced producer gets a code of its own.
@@ -394,7 +405,13 @@ pub(crate) fn transaction_of(
         }
         number = find()?;
     }
-    let number = number?;
+    let number = number.map_err(|error| match error.reason() {
+        // The client can then abort, and need not give up.
+        Some(Reason::InvalidTransactionState) if call.version >= ABORTABLE_PRODUCE_VERSION => {
+            refusal!(TRANSACTION_ABORTABLE, "{error}")
+        }
+        _ => error.into(),
+    })?;
     // Otherwise a power cut could leave records of a transaction that nobody knows, or ends.
     broker.sync_transaction(id)?;
     Ok(number)
@@ -407,6 +424,7 @@ pub(crate) async fn describe_transactions(
     let coordination = Coordination::begin(&call).await;
     let find = |id: &str| -> Answer<TransactionState> {
         call.authorize_seeing(Resource::TransactionalId(id))?;
+        ensure_id(id)?;
         coordination.as_ref().map_err(Clone::clone)?;
         let found = call.broker().read_transactions(|all| all.get(id).cloned());
         let found = found.map_err(to_refusal)?;
