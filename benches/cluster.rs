@@ -5,10 +5,13 @@
 //! waits for the disk. The writers are on one broker, and their records go to leaders on all of
 //! them.
 
+#[allow(unreachable_pub, reason = "nothing outside can use a benchmark")]
+#[path = "../tests/support/ports.rs"]
+mod ports;
+
 use annals::cluster::Cluster;
 use annals::{Broker, BrokerOptions, Record, Result, TopicOptions};
 use std::fs;
-use std::net::TcpListener;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -53,12 +56,7 @@ const WORK: [Work; 4] = [
 
 fn main() -> Result<()> {
     let directory = std::env::temp_dir().join(format!("annals-bench-{}", std::process::id()));
-    let addresses = [(); 3].map(|()| {
-        TcpListener::bind("127.0.0.1:0")
-            .and_then(|port| port.local_addr())
-            .map(|port| port.to_string())
-    });
-    let addresses = addresses.into_iter().collect::<std::io::Result<Vec<_>>>()?;
+    let addresses = [(); 3].map(|()| ports::reserve_address());
     let open = |number: usize| {
         let cluster = Cluster::tcp(number as u32, &addresses[number - 1]).peers(&addresses);
         BrokerOptions::new()
