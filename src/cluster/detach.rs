@@ -39,6 +39,7 @@ use crate::sys::disk::Directory;
 use crate::sys::receipt::Durability;
 use crate::sys::schedule::Maintenance;
 use crate::{Error, ErrorKind, Result};
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -175,24 +176,9 @@ fn recover(
     if let Some(newest) = others.iter().max_by_key(|it| it.catalog.catalog_end()) {
         newest.ensure_catalog_adds_nothing(&catalog)?;
     }
-    let mut newer_shards = vec![BTreeSet::new(); others.len()];
-    for shard in 1..=SHARD_COUNT_MAX {
-        let ends = others.iter().map(|other| other.catalog.end_of(shard));
-        let Some((end @ Some(_), index)) = ends.zip(0..).max() else {
-            continue;
-        };
-        let own_end = catalog.end_of(shard);
-        if end > own_end || end == own_end && verify_shard(broker, &*own, shard).is_err() {
-            newer_shards[index].insert(shard);
-        }
-    }
-    for (other, shards) in others.iter().zip(&newer_shards) {
-        match is_backup(&*other.cluster)? {
-            true => other.verify(&other.catalog.shards)?,
-            false => other.verify(shards)?,
-        }
-    }
+    let newer_shards = choose_shards(broker, &*own, &catalog, &others)?;
 
+    // This makes the first changes. All that can refuse a directory comes before it.
     let mut catalog = replay_catalog(broker, &own).map_err(|error| with_advice(error, &*own))?;
     let is_own_backup = is_backup(&*own)?;
     let mut logs = Logs::open(broker, &catalog)?;
@@ -202,20 +188,25 @@ fn recover(
         false => Ok(()),
     };
     for (other, shards) in others.iter().zip(&newer_shards) {
-        shards.iter().try_for_each(|shard| disown(*shard))?;
-        let choice = match is_own_backup {
-            true => Choice::Longer,
-            false => Choice::Other,
-        };
-        logs.take_partitions(other, shards, choice, &mut |_| Ok(()))?;
+        for &shard in shards {
+            // Only a journal can have added records that were never committed.
+            let choice = match logs.own_shards.contains(&shard) && !is_own_backup {
+                true => Choice::Other,
+                false => Choice::Longer,
+            };
+            disown(shard)?;
+            let is_wanted = |_: &Topic, found| found == shard;
+            logs.take_partitions(other, &is_wanted, choice, &mut |_| Ok(()))?;
+        }
     }
     for other in &others {
-        if is_backup(&*other.cluster)? {
-            // The own journal is still needed, and notices an incomplete partition.
-            let mut before_copy = |shard| if is_own_backup { disown(shard) } else { Ok(()) };
-            let shards = &other.catalog.shards;
-            logs.take_partitions(other, shards, Choice::Longer, &mut before_copy)?;
-        }
+        let (is_backup, lost) = (is_backup(&*other.cluster)?, logs.lost_topics.clone());
+        let is_wanted = |topic: &Topic, shard| {
+            other.catalog.shards.contains(&shard) && (is_backup || lost.contains(&topic.id()))
+        };
+        // The own journal is still needed, and notices an incomplete partition.
+        let mut before_copy = |shard| if is_own_backup { disown(shard) } else { Ok(()) };
+        logs.take_partitions(other, &is_wanted, Choice::Longer, &mut before_copy)?;
     }
     let journals = others.iter().map(|other| &other.cluster).zip(&newer_shards);
     for (cluster, shards) in journals.chain([(&own, &catalog.shards)]) {
@@ -287,6 +278,46 @@ fn recover(
         lacks_topics: logs.lacks_topics,
         is_consistent: catalog.is_consistent,
     })
+}
+
+/// For each of `others`, the shards whose journals replace the own ones. This changes nothing, and
+/// fails unless all records that will be needed can be read.
+fn choose_shards(
+    broker: &Broker,
+    own: &dyn Directory,
+    catalog: &CatalogCopy,
+    others: &[Survivor],
+) -> Result<Vec<BTreeSet<u32>>> {
+    let (mut newer_shards, mut own_shards) = (vec![BTreeSet::new(); others.len()], Vec::new());
+    for shard in 1..=SHARD_COUNT_MAX {
+        let own_end = catalog.end_of(shard);
+        let is_better = |end: Option<_>| {
+            let is_own_damaged = || verify_shard(broker, own, catalog, shard).is_err();
+            end > own_end || end.is_some() && end == own_end && is_own_damaged()
+        };
+        let ends = others.iter().map(|other| other.catalog.end_of(shard));
+        match ends.zip(0..).max() {
+            Some((end, index)) if is_better(end) => drop(newer_shards[index].insert(shard)),
+            _ => own_shards.extend(own_end.map(|_| shard)),
+        }
+    }
+    let mut backups = Vec::new();
+    for (other, shards) in others.iter().zip(&newer_shards) {
+        match is_backup(&*other.cluster)? {
+            true => backups.push(other.verify(&other.catalog.shards)?),
+            false => drop(other.verify(shards)?),
+        }
+    }
+    for shard in own_shards {
+        // A damaged batch stays as it is, because the other records are still of use.
+        let mut ends = ends_of(broker, shard, |log| Ok(log.log_end_offset()))?;
+        for (key, (_, end)) in &mut ends {
+            let backed_up = backups.iter().filter_map(|ends| ends.get(key));
+            *end = backed_up.fold(*end, |end, (_, other)| end.max(*other));
+        }
+        ensure_journal_completes(own, shard, ends)?;
+    }
+    Ok(newer_shards)
 }
 
 /// Adds to the error of a shard how the user can go on without its journal.
@@ -384,27 +415,37 @@ impl Survivor {
     }
 
     /// Calls `read` with a broker that reads the directory.
-    fn read(&self, read: impl FnOnce(&Broker) -> Result<()>) -> Result<()> {
+    fn read<T>(&self, read: impl FnOnce(&Broker) -> Result<T>) -> Result<T> {
         let _lock = self.directory.lock()?;
         let options = BrokerOptions::new().maintenance(Maintenance::Manual);
         read(&options.open_read_only_in(self.directory.clone())?)
     }
 
     /// As [`verify_shard`], for each of `shards`.
-    fn verify(&self, shards: &BTreeSet<u32>) -> Result<()> {
-        self.read(|source| {
-            let verify = |shard: &u32| verify_shard(source, &*self.cluster, *shard);
-            shards.iter().try_for_each(verify).map_err(|error| {
-                let (kind, path) = (error.kind(), self.directory.path().display());
+    fn verify(&self, shards: &BTreeSet<u32>) -> Result<Ends> {
+        let verified = self.read(|source| {
+            let mut ends = Ends::new();
+            for &shard in shards {
+                ends.extend(verify_shard(source, &*self.cluster, &self.catalog, shard)?);
+            }
+            Ok(ends)
+        });
+        verified.map_err(|error| match error.kind() {
+            ErrorKind::Locked => error,
+            kind => {
                 let message = format!(
-                    "{path} cannot be read. Nothing was taken from this directory. To go on without \
-                     it, leave it out. The cause: {error}"
+                    "{} cannot be read. Nothing was taken from this directory. To go on without it, \
+                     leave it out. The cause: {error}",
+                    self.directory.path().display()
                 );
                 error.restate(kind, message)
-            })
+            }
         })
     }
 }
+
+/// The name of each partition, and the offset at which its files end.
+type Ends = BTreeMap<PartitionKey, (TopicPartition, u64)>;
 
 /// Calls `visit` with the topic and the number of each partition.
 fn for_each_partition(
@@ -418,18 +459,45 @@ fn for_each_partition(
     Ok(())
 }
 
-/// Fails unless the partitions of a shard can be read, and have all its records together with the
-/// journal in `cluster`.
-fn verify_shard(broker: &Broker, cluster: &dyn Directory, shard: u32) -> Result<()> {
-    let mut ends = BTreeMap::new();
+/// The partitions of a shard that a directory has, each with the result of `measure`.
+fn ends_of(
+    broker: &Broker,
+    shard: u32,
+    measure: impl Fn(&ReplicaLog) -> Result<u64>,
+) -> Result<Ends> {
+    let mut ends = Ends::new();
     for_each_partition(broker, |topic, number| {
         if topic.shard_of(number) == shard {
             let log = ReplicaLog(topic.log(number)?);
-            let end = verify_log(&log).map_err(|error| error.at(log.id()))?;
+            let end = measure(&log).map_err(|error| error.at(log.id()))?;
             ends.insert((topic.id(), number), (log.id().clone(), end));
         }
         Ok(())
     })?;
+    Ok(ends)
+}
+
+/// Fails unless the partitions of a shard can be read, and have all its records together with the
+/// journal in `cluster`.
+fn verify_shard(
+    broker: &Broker,
+    cluster: &dyn Directory,
+    catalog: &CatalogCopy,
+    shard: u32,
+) -> Result<Ends> {
+    let found = ends_of(broker, shard, verify_log)?;
+    // The journal has to have all records of a partition whose topic has no files.
+    let mut ends = Ends::new();
+    for (id, row) in catalog.state.iter().flat_map(|state| &state.catalog.topics) {
+        let empty = |number| ((*id, number), ((&*row.name, number).into(), 0));
+        ends.extend((0..row.partition_count).map(empty));
+    }
+    ends.extend(found.clone());
+    ensure_journal_completes(cluster, shard, ends).map(|()| found)
+}
+
+/// Fails unless the journal of a shard has all records that come after these `ends`.
+fn ensure_journal_completes(cluster: &dyn Directory, shard: u32, mut ends: Ends) -> Result<()> {
     let mut extend = |command: &Command, offset: u64, _| {
         if let Command::Append {
             topic_id,
@@ -451,24 +519,19 @@ fn verify_shard(broker: &Broker, cluster: &dyn Directory, shard: u32) -> Result<
     };
     let replayed = StoredReplica::open(cluster, shard)
         .and_then(|replica| replica.map(|it| it.replay(&mut extend)).transpose());
-    let state = replayed.map_err(|it| with_advice(it.attach(InShard(shard)), cluster))?;
-    for (key, row) in state.iter().flat_map(|state| &state.shard.logs) {
-        if let Some((id, end)) = ends.get(key) {
-            ensure_complete(id, *end, row.end)?;
+    let checked = replayed.and_then(|state| {
+        for (key, row) in state.iter().flat_map(|state| &state.shard.logs) {
+            if let Some((id, end)) = ends.get(key).filter(|(_, end)| *end < row.end) {
+                bail!(
+                    Corrupt,
+                    "{id} ends at offset {end}, but its shard has stored records up to offset {}",
+                    row.end
+                );
+            }
         }
-    }
-    Ok(())
-}
-
-/// Fails if a partition lacks records that are older than the journal of its shard.
-fn ensure_complete(id: &TopicPartition, end: u64, expected_end: u64) -> Result<()> {
-    if end < expected_end {
-        bail!(
-            Corrupt,
-            "{id} ends at offset {end}, but its shard has stored records up to offset {expected_end}"
-        );
-    }
-    Ok(())
+        Ok(())
+    });
+    checked.map_err(|error| with_advice(error.attach(InShard(shard)), cluster))
 }
 
 /// Describes something that a `newer` catalog has and `own` lacks. Added partitions do not count,
@@ -537,7 +600,7 @@ fn verify_log(log: &ReplicaLog) -> Result<u64> {
 enum Choice {
     /// That of the other directory, whose journal has all that was committed in the own one.
     Other,
-    /// The longer one. Both have only committed records, and one is from a backup.
+    /// The longer one. Both have only committed records. Of two equal ones, the one that is intact.
     Longer,
 }
 
@@ -548,6 +611,8 @@ struct Logs<'a> {
     topics: BTreeMap<u128, Topic>,
     /// The data shards of which the directory has replicas.
     own_shards: BTreeSet<u32>,
+    /// The topics of the catalog whose directories were gone. They begin empty.
+    lost_topics: BTreeSet<u128>,
     /// The partitions that have all records of a replica in another directory.
     copied: BTreeSet<PartitionKey>,
     /// The partitions that have all records of a backup, and so may contradict a journal.
@@ -567,9 +632,18 @@ impl<'a> Logs<'a> {
             let topic = broker.topic(&name)?;
             topics.insert(topic.id(), topic);
         }
+        let mut lost_topics = BTreeSet::new();
+        for (id, row) in catalog.state.iter().flat_map(|state| &state.catalog.topics) {
+            if !topics.contains_key(id) {
+                broker.apply_creation(&row.name, &parse_settings(&row.settings)?)?;
+                topics.insert(*id, broker.topic(&row.name)?);
+                lost_topics.insert(*id);
+            }
+        }
         Ok(Self {
             broker,
             topics,
+            lost_topics,
             own_shards: catalog.shards.clone(),
             copied: BTreeSet::new(),
             backed_up: BTreeSet::new(),
@@ -595,7 +669,7 @@ impl<'a> Logs<'a> {
     }
 
     fn has_replica(&self, topic: &Topic, number: u32) -> bool {
-        self.own_shards.contains(&topic.shard_of(number))
+        self.own_shards.contains(&topic.shard_of(number)) && !self.lost_topics.contains(&topic.id())
             || self.copied.contains(&(topic.id(), number))
     }
 
@@ -637,6 +711,10 @@ impl<'a> Logs<'a> {
                 let mut framed = [&[0; FRAME_LEN], &batch[..]].concat();
                 place(&mut framed, offset, epoch);
                 let key = (*topic_id, *partition);
+                if self.lost_topics.contains(topic_id) && offset > log.log_end_offset() {
+                    contradicted.insert(key);
+                    return Ok(());
+                }
                 if self.backed_up.contains(&key)
                     && offset < log.log_end_offset()
                     && let Some(batch) = BatchRef::verify(&framed[FRAME_LEN..])
@@ -664,23 +742,16 @@ impl<'a> Logs<'a> {
         if let Some(state) = replayed.map_err(|error| error.attach(InShard(shard)))? {
             self.lacks_topics |= has_skipped && state.shard.catalog_len > self.catalog_len;
             self.merge_purges(state.shard.purges());
-            let rows = state.shard.logs.iter();
-            for (&(topic_id, number), row) in rows.filter(|(key, _)| !contradicted.contains(key)) {
-                if let Some(log) = self.find(topic_id, number)? {
-                    let complete = ensure_complete(log.id(), log.log_end_offset(), row.end);
-                    complete.map_err(|error| error.attach(InShard(shard)))?;
-                }
-            }
         }
         Ok(())
     }
 
-    /// Replaces partitions of `shards` by those of another directory. `before_copy` gets the shard of
-    /// each.
+    /// Replaces partitions by those of another directory. `is_wanted` gets the topic and the shard of
+    /// each, and `before_copy` the shard.
     fn take_partitions(
         &mut self,
         other: &Survivor,
-        shards: &BTreeSet<u32>,
+        is_wanted: &dyn Fn(&Topic, u32) -> bool,
         choice: Choice,
         before_copy: &mut dyn FnMut(u32) -> Result<()>,
     ) -> Result<()> {
@@ -694,7 +765,7 @@ impl<'a> Logs<'a> {
                 topic.extend_shards(&found.definition().shards);
             }
             let (key, shard) = ((topic.id(), number), found.shard_of(number));
-            if !shards.contains(&shard) {
+            if !is_wanted(&topic, shard) {
                 return Ok(());
             }
             let (own, source) = (self.find(key.0, number)?, ReplicaLog(found.log(number)?));
@@ -702,7 +773,11 @@ impl<'a> Logs<'a> {
             if choice == Choice::Longer {
                 self.backed_up.insert(key);
                 let progress = |log: &ReplicaLog| (log.log_end_offset(), log.log_start_offset());
-                if own.as_ref().map(progress) >= Some(progress(&source)) {
+                let is_kept = |own: &ReplicaLog| match progress(own).cmp(&progress(&source)) {
+                    Ordering::Equal => verify_log(own).is_ok(),
+                    order => order.is_gt(),
+                };
+                if own.as_ref().is_some_and(is_kept) {
                     return Ok(());
                 }
             }

@@ -408,7 +408,7 @@ fn a_directory_with_older_settings_or_offsets_is_not_detached() -> Result<()> {
 #[test]
 fn a_damaged_replica_replaces_no_good_one() -> Result<()> {
     let [_, old, new] = backups_of_three_ages()?;
-    let files = new.files().into_iter();
+    let (intact, files) = (new.after_kill(), new.files().into_iter());
     for (path, len) in files.filter(|(path, _)| path.starts_with("/orders/1/")) {
         if !path.ends_with("state") && len > 500 {
             new.flip_bit(path, 500, 0)?;
@@ -416,6 +416,13 @@ fn a_damaged_replica_replaces_no_good_one() -> Result<()> {
     }
     let refused = Cluster::detach_in(old.root(), &[new.root()]).unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Corrupt, "{refused}");
+    // An equal one replaces it.
+    let mended = new.after_kill();
+    Cluster::detach_in(mended.root(), &[intact.root()])?;
+    assert_eq!(
+        values(&Broker::options().open_in(mended.root())?, "orders").len(),
+        27
+    );
     let report = wait_for("lock", || Cluster::detach_in(old.root(), &[]).ok());
     assert!(report.partitions.iter().all(|it| it.has_replica));
     assert_filled(&Broker::options().open_in(old.root())?)
@@ -449,10 +456,31 @@ fn a_partition_that_has_lost_its_files_is_never_taken_for_complete() -> Result<(
     let refused = Cluster::detach_in(older.root(), &[emptied.root()]).unwrap_err();
     assert!(refused.to_string().contains("orders-0 ends"), "{refused}");
 
-    let own = emptied.after_kill();
-    Cluster::detach_in(own.root(), &[whole.root()])?;
-    let alone = Broker::options().open_in(own.root())?;
-    assert_eq!(values(&alone, "orders").len(), 31);
+    let count_after = |own: &SimDisk, other: &SimDisk| -> Result<usize> {
+        let own = own.after_kill();
+        Cluster::detach_in(own.root(), &[other.root()])?;
+        Ok(values(&Broker::options().open_in(own.root())?, "orders").len())
+    };
+    assert_eq!(count_after(&emptied, &whole)?, 31);
+
+    let without_topic = whole.after_kill();
+    without_topic.root().remove_directory("orders")?;
+    let (report, _) = detach(&without_topic.after_kill())?;
+    let has_replicas = report.partitions.iter().map(|it| it.has_replica);
+    assert_eq!(Vec::from_iter(has_replicas), [false; 3]);
+    assert_eq!(count_after(&without_topic, &whole)?, 31);
+    Cluster::detach_in(older.root(), &[without_topic.root()]).unwrap_err();
+    // Neither refusal has taken the journals away.
+    let (report, _) = detach(&older.after_kill())?;
+    assert!(report.partitions.iter().all(|it| it.has_replica));
+
+    // This is what the tool advises for a shard that is incomplete.
+    let without_journals = whole.after_kill();
+    let cluster = without_journals.root().open_directory("~cluster")?;
+    ["1", "2", "3"]
+        .iter()
+        .try_for_each(|it| cluster.remove_directory(it))?;
+    assert_eq!(count_after(&without_journals, &older)?, 31);
     Ok(())
 }
 
