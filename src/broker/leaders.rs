@@ -15,6 +15,8 @@ pub(crate) struct Leaders {
     pub(crate) is_removed: bool,
     /// Some brokers run a version that knows neither access control lists nor shares of users.
     pub(crate) has_old_servers: bool,
+    /// The groups of the cluster know the copy of their offsets as a topic.
+    pub(crate) has_offsets_copy: bool,
     /// The numbers of all brokers, in sorted order.
     pub(crate) brokers: Vec<u32>,
     /// By number: the addresses of each broker that serves Kafka's clients, in the form of

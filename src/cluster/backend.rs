@@ -9,8 +9,8 @@ use crate::cluster::message::{Query, ReadRequest, ReadResponse};
 use crate::cluster::node::Node;
 use crate::cluster::replicas::poisoned;
 use crate::cluster::types::{
-    FIRST_SEQUENCE_LEVEL, PROCESSES_LEVEL, TOPIC_STEPS_LEVEL, TRANSACTION_START_LEVEL, USERS_LEVEL,
-    barrier, ensure_reached,
+    FIRST_SEQUENCE_LEVEL, OFFSETS_TOPIC_LEVEL, PROCESSES_LEVEL, TOPIC_STEPS_LEVEL,
+    TRANSACTION_START_LEVEL, USERS_LEVEL, barrier, ensure_reached,
 };
 use crate::coordinator;
 use crate::record::{BatchProducer, SealedBatch};
@@ -286,7 +286,9 @@ impl Backend for Handle {
         let mut leaders = node.router.leaders();
         node.statuses.complete(&mut leaders);
         leaders.is_removed = node.is_removed();
-        leaders.has_old_servers = node.context.metadata.placement().level < USERS_LEVEL;
+        let level = node.context.metadata.placement().level;
+        leaders.has_old_servers = level < USERS_LEVEL;
+        leaders.has_offsets_copy = level >= OFFSETS_TOPIC_LEVEL;
         Ok(leaders)
     }
 

@@ -27,7 +27,7 @@ use std::fmt;
 /// of a command, a setting or a rule raises this number, and uses the addition only when the
 /// cluster has reached that level. The level of a cluster rises when all its brokers support a
 /// higher one, and never falls.
-pub(crate) const LEVEL: u32 = 7;
+pub(crate) const LEVEL: u32 = 8;
 
 /// From this level on, partitions drop the duplicates among the results of stream processes.
 pub(crate) const PROCESSES_LEVEL: u32 = 2;
@@ -52,6 +52,8 @@ pub(crate) const USERS_LEVEL: u32 = 5;
 const BARRIER_LEVEL: u32 = 6;
 /// From this level on, a topic keeps the configs that Kafka's clients have set.
 const KAFKA_CONFIGS_LEVEL: u32 = 7;
+/// From this level on, groups can subscribe to `__consumer_offsets`, and commit a position in it.
+pub(crate) const OFFSETS_TOPIC_LEVEL: u32 = 8;
 
 /// The level from which all brokers know a command.
 ///

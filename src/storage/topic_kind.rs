@@ -4,6 +4,9 @@
 pub(crate) const INTERNAL_PREFIX: &str = "__annals.";
 /// The committed offsets of all groups, in one partition. The first commit creates the topic.
 pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
+/// The id of that topic in a cluster, where it is only a copy of the offsets in the catalog.
+#[cfg(any(feature = "cluster", feature = "kafka"))]
+pub(crate) const OFFSETS_COPY_ID: u128 = u128::from_be_bytes(*b"consumer_offsets");
 /// The access control lists of the server.
 pub(crate) const ACLS_TOPIC: &str = "__kafka_acls";
 /// The settings that Kafka's clients have given to groups.

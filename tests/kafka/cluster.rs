@@ -422,9 +422,13 @@ fn a_monitor_reads_the_commits_from_each_coordinator_in_turn() {
     for offset in [0x0123_4567_89ab_i64, 0x0ba9_8765_4321] {
         let coordinator = three.coordinator();
         let mut client = three.client(coordinator);
-        assert_eq!(client.topic(OFFSETS).partitions[0].leader_id, coordinator);
-        let response = client.call(8, groups::commit_request("orders", 0, offset));
-        assert_eq!(response.topics[0].partitions[0].error_code, 0);
+        let partition = wait_for("the topic", || client.topic(OFFSETS).partitions.pop());
+        assert_eq!(partition.leader_id, coordinator);
+        // A pattern such as `.*` makes a group commit in both.
+        for (topic, offset) in [("orders", offset), (OFFSETS, position)] {
+            let response = client.call(8, groups::commit_request(topic, 0, offset));
+            assert_eq!(response.topics[0].partitions[0].error_code, 0);
+        }
         position = wait_for("the commit", || {
             let data = client.fetch(OFFSETS, 0, position);
             assert_eq!(data.error_code, 0);

@@ -4,10 +4,13 @@ use crate::broker::{Broker, too_many_topics};
 
 use crate::Result;
 use crate::cluster::balance::{REPLICATION_FACTOR, Racks, ReplicaSets};
-use crate::cluster::types::{BrokerInfo, Members, TRANSACTION_RULES_LEVEL, parse_settings};
+use crate::cluster::types::{
+    BrokerInfo, Members, OFFSETS_TOPIC_LEVEL, TRANSACTION_RULES_LEVEL, parse_settings,
+};
 use crate::coordinator::{self, Coordinator, FactsOf, Millis, TopicFacts, TransactionRules};
 use crate::storage::settings::TopicDefinition;
 use crate::storage::shard_map::{INITIAL_SHARD_COUNT, SHARD_COUNT_MAX};
+use crate::storage::topic_kind::{OFFSETS_COPY_ID, OFFSETS_TOPIC};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
@@ -241,6 +244,12 @@ impl CatalogState {
         change: impl FnOnce(&mut Coordinator, FactsOf<'_>, Millis) -> T,
     ) -> T {
         let facts_of = |name: &str| {
+            if name == OFFSETS_TOPIC && self.level >= OFFSETS_TOPIC_LEVEL {
+                return Some(TopicFacts {
+                    id: OFFSETS_COPY_ID,
+                    partition_count: 1,
+                });
+            }
             let id = self.find(name)?;
             let partition_count = self.topics.get(&id)?.partition_count;
             Some(TopicFacts {

@@ -14,6 +14,7 @@ use crate::broker::partition::{Form, StateLog};
 use crate::broker::topic::Topic;
 use crate::coordinator::{Committed, Offsets};
 use crate::record::TopicPartition;
+use crate::storage::topic_kind::OFFSETS_COPY_ID;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,16 +49,15 @@ struct EpochCopy {
 }
 
 impl OffsetsTopic {
-    /// `None` if the broker works alone, and nobody has needed the topic yet.
+    /// `None` if nobody has needed the topic of a lone broker yet, or a cluster has old brokers.
     pub(crate) fn find(&self, broker: &Broker) -> Result<Option<Topic>> {
         let leaders = broker.leaders()?;
-        let Some(cluster_id) = leaders.cluster_id else {
+        if !leaders.has_offsets_copy {
             return broker.offsets_topic(false);
-        };
+        }
         let (mut copy, epoch) = (self.copy.lock(), leaders.controller_epoch);
         if copy.as_ref().is_none_or(|copy| copy.epoch < epoch) {
-            // All brokers have to name the same id for the topic.
-            *copy = Some(EpochCopy::new(cluster_id, epoch)?);
+            *copy = Some(EpochCopy::new(epoch)?);
         }
         Ok(copy.as_ref().map(|copy| copy.topic.clone()))
     }
@@ -73,9 +73,9 @@ impl OffsetsTopic {
 }
 
 impl EpochCopy {
-    fn new(topic_id: u128, epoch: u32) -> Result<Self> {
+    fn new(epoch: u32) -> Result<Self> {
         let store = Broker::options().open_in_memory()?;
-        let topic = store.create_offsets_topic(topic_id)?;
+        let topic = store.create_offsets_topic(OFFSETS_COPY_ID)?;
         let partition = topic.partition(0)?;
         let start = u64::from(epoch % EPOCHS_MAX) * RECORDS_PER_EPOCH;
         let log = partition.local_log().expect("the store works alone");
