@@ -140,7 +140,7 @@ fn fails(mut tests: Command) -> bool {
 }
 
 /// Puts the bug into the copy and runs the tests. Returns what went wrong, if they did not find it.
-fn look_for(bug: &Bug<'_>, is_easy: bool, copy: &Path, target: &Path) -> Result<(), String> {
+fn look_for(bug: &Bug<'_>, opt_level: &str, copy: &Path, target: &Path) -> Result<(), String> {
     let file = copy.join(bug.file);
     let sound = fs::read_to_string(&file).map_err(|error| format!("{}: {error}", bug.file))?;
     fs::write(&file, bug.plant(&sound)?).unwrap();
@@ -163,11 +163,10 @@ fn look_for(bug: &Bug<'_>, is_easy: bool, copy: &Path, target: &Path) -> Result<
             .env("ANNALS_PROOF", "ci")
             .env_remove("ANNALS_SECONDS")
             .env_remove("RUST_TEST_THREADS");
-        // Each bug changes a few lines. The first ten are found at once, so optimizing takes longer than it saves.
-        command.env("CARGO_INCREMENTAL", "1").env(
-            "CARGO_PROFILE_DEV_OPT_LEVEL",
-            if is_easy { "0" } else { "1" },
-        );
+        // Each bug changes only a few lines.
+        command
+            .env("CARGO_INCREMENTAL", "1")
+            .env("CARGO_PROFILE_DEV_OPT_LEVEL", opt_level);
         command
     };
     let built = cargo("1000", &["--no-run"]).output().unwrap();
@@ -217,7 +216,6 @@ fn each_planted_bug_is_found() {
     let word = std::env::var("ANNALS_BUG").unwrap_or_default();
     bugs.retain(|bug| bug.name.contains(&word));
     let count = size(2, 2, u64::MAX).min(bugs.len() as u64);
-    let is_easy = word.is_empty() && count <= 10;
     let program = std::env::current_exe().unwrap();
     let target = program
         .ancestors()
@@ -255,11 +253,10 @@ fn each_planted_bug_is_found() {
         .iter()
         .take_while(|_| started.elapsed() < time_limit())
     {
-        missed.extend(
-            look_for(bug, is_easy, &copy, target)
-                .err()
-                .map(|reason| format!("{}: {reason}", bug.name)),
-        );
+        // Most bugs are found at once, so optimizing would take longer than it saves.
+        let found =
+            look_for(bug, "0", &copy, target).or_else(|_| look_for(bug, "1", &copy, target));
+        missed.extend(found.err().map(|reason| format!("{}: {reason}", bug.name)));
         tried += 1;
     }
     assert!(missed.is_empty(), "{}", missed.join("\n\n"));
