@@ -23,7 +23,7 @@ use crate::cluster::catch_up::read_records;
 use crate::cluster::metadata::Metadata;
 use crate::cluster::raft::state_machine::match_topics;
 use crate::cluster::replica_log::{BatchSummary, PartitionKey, ReplicaLog};
-use crate::cluster::stored::{CatalogCopy, InShard, StoredReplica, is_backup};
+use crate::cluster::stored::{CatalogCopy, InShard, StoredReplica, is_backup, was_removed};
 use crate::cluster::types::parse_settings;
 use crate::coordinator::{
     Committed, CommittedOffset, Offsets, Status, TransactionState, Transactions,
@@ -64,7 +64,7 @@ pub struct DetachReport {
     ///
     /// They are at the end now. The records in between are lost for certain.
     pub rewound_offsets: Vec<RewoundOffset>,
-    /// Whether topics are missing, because their creation has not reached this broker.
+    /// Whether topics are missing, because their creation has not reached this broker or backup.
     pub lacks_topics: bool,
     /// Whether all partitions and offsets fit together.
     ///
@@ -181,7 +181,7 @@ fn recover(
     // This makes the first changes. All that can refuse a directory comes before it.
     let mut catalog = replay_catalog(broker, &own).map_err(|error| with_advice(error, &*own))?;
     let is_own_backup = is_backup(&*own)?;
-    let mut logs = Logs::open(broker, &catalog)?;
+    let mut logs = Logs::open(broker, &catalog, is_own_backup)?;
     // If the copying is interrupted, the partitions of the shard are incomplete.
     let mut disown = |shard| match catalog.shards.contains(&shard) {
         true => catalog.remove_shard(&own, shard),
@@ -189,24 +189,23 @@ fn recover(
     };
     for (other, shards) in others.iter().zip(&newer_shards) {
         for &shard in shards {
-            // Only a journal can have added records that were never committed.
-            let choice = match logs.own_shards.contains(&shard) && !is_own_backup {
+            disown(shard)?;
+            // An earlier attempt may have stored records from the own journal that were never
+            // committed. Without a journal, all records here are committed.
+            let choice = match was_removed(&*own, shard)? {
                 true => Choice::Other,
                 false => Choice::Longer,
             };
-            disown(shard)?;
-            let is_wanted = |_: &Topic, found| found == shard;
-            logs.take_partitions(other, &is_wanted, choice, &mut |_| Ok(()))?;
+            logs.take_partitions(other, &[shard].into(), choice, &mut |_| Ok(()))?;
         }
     }
     for other in &others {
-        let (is_backup, lost) = (is_backup(&*other.cluster)?, logs.lost_topics.clone());
-        let is_wanted = |topic: &Topic, shard| {
-            other.catalog.shards.contains(&shard) && (is_backup || lost.contains(&topic.id()))
-        };
-        // The own journal is still needed, and notices an incomplete partition.
-        let mut before_copy = |shard| if is_own_backup { disown(shard) } else { Ok(()) };
-        logs.take_partitions(other, &is_wanted, Choice::Longer, &mut before_copy)?;
+        if is_backup(&*other.cluster)? {
+            // The own journal is still needed, and notices an incomplete partition.
+            let mut before_copy = |shard| if is_own_backup { disown(shard) } else { Ok(()) };
+            let shards = &other.catalog.shards;
+            logs.take_partitions(other, shards, Choice::Longer, &mut before_copy)?;
+        }
     }
     let journals = others.iter().map(|other| &other.cluster).zip(&newer_shards);
     for (cluster, shards) in journals.chain([(&own, &catalog.shards)]) {
@@ -288,6 +287,7 @@ fn choose_shards(
     catalog: &CatalogCopy,
     others: &[Survivor],
 ) -> Result<Vec<BTreeSet<u32>>> {
+    let is_own_backup = is_backup(own)?;
     let (mut newer_shards, mut own_shards) = (vec![BTreeSet::new(); others.len()], Vec::new());
     for shard in 1..=SHARD_COUNT_MAX {
         let own_end = catalog.end_of(shard);
@@ -308,14 +308,24 @@ fn choose_shards(
             false => drop(other.verify(shards)?),
         }
     }
+    let mut topic_ids = BTreeSet::new();
+    for name in broker.topics()? {
+        topic_ids.insert(broker.topic(&name)?.id());
+    }
+    // A backup has no journals, which would notice a topic that is missing here.
+    for other in others.iter().filter(|_| is_own_backup) {
+        other.ensure_topics_are_among(&topic_ids, catalog)?;
+    }
     for shard in own_shards {
         // A damaged batch stays as it is, because the other records are still of use.
-        let mut ends = ends_of(broker, shard, |log| Ok(log.log_end_offset()))?;
+        let mut ends = empty_partitions(catalog);
+        ends.extend(ends_of(broker, shard, |log| Ok(log.log_end_offset()))?);
         for (key, (_, end)) in &mut ends {
             let backed_up = backups.iter().filter_map(|ends| ends.get(key));
             *end = backed_up.fold(*end, |end, (_, other)| end.max(*other));
         }
-        ensure_journal_completes(own, shard, ends)?;
+        let checked = ensure_journal_completes(own, shard, ends);
+        checked.map_err(|error| with_advice(error.attach(InShard(shard)), own))?;
     }
     Ok(newer_shards)
 }
@@ -414,6 +424,27 @@ impl Survivor {
         Ok(())
     }
 
+    /// Fails if this has a topic of the `own` catalog that is not among `topic_ids`.
+    fn ensure_topics_are_among(&self, topic_ids: &BTreeSet<u128>, own: &CatalogCopy) -> Result<()> {
+        let is_missing = |id| {
+            let mut states = own.state.iter();
+            !topic_ids.contains(&id) && states.any(|it| it.catalog.topics.contains_key(&id))
+        };
+        self.read(|source| {
+            for name in source.topics()? {
+                if is_missing(source.topic(&name)?.id()) {
+                    bail!(
+                        Conflict,
+                        "the backup lacks the files of the topic {name}: detach {}, and name the \
+                         backup among the others",
+                        self.directory.path().display()
+                    );
+                }
+            }
+            Ok(())
+        })
+    }
+
     /// Calls `read` with a broker that reads the directory.
     fn read<T>(&self, read: impl FnOnce(&Broker) -> Result<T>) -> Result<T> {
         let _lock = self.directory.lock()?;
@@ -486,14 +517,19 @@ fn verify_shard(
     shard: u32,
 ) -> Result<Ends> {
     let found = ends_of(broker, shard, verify_log)?;
-    // The journal has to have all records of a partition whose topic has no files.
+    let mut ends = empty_partitions(catalog);
+    ends.extend(found.clone());
+    ensure_journal_completes(cluster, shard, ends).map(|()| found)
+}
+
+/// All partitions of a catalog, as if they had no files.
+fn empty_partitions(catalog: &CatalogCopy) -> Ends {
     let mut ends = Ends::new();
     for (id, row) in catalog.state.iter().flat_map(|state| &state.catalog.topics) {
         let empty = |number| ((*id, number), ((&*row.name, number).into(), 0));
         ends.extend((0..row.partition_count).map(empty));
     }
-    ends.extend(found.clone());
-    ensure_journal_completes(cluster, shard, ends).map(|()| found)
+    ends
 }
 
 /// Fails unless the journal of a shard has all records that come after these `ends`.
@@ -517,21 +553,19 @@ fn ensure_journal_completes(cluster: &dyn Directory, shard: u32, mut ends: Ends)
         }
         Ok(())
     };
-    let replayed = StoredReplica::open(cluster, shard)
-        .and_then(|replica| replica.map(|it| it.replay(&mut extend)).transpose());
-    let checked = replayed.and_then(|state| {
-        for (key, row) in state.iter().flat_map(|state| &state.shard.logs) {
-            if let Some((id, end)) = ends.get(key).filter(|(_, end)| *end < row.end) {
-                bail!(
-                    Corrupt,
-                    "{id} ends at offset {end}, but its shard has stored records up to offset {}",
-                    row.end
-                );
-            }
+    let Some(replica) = StoredReplica::open(cluster, shard)? else {
+        return Ok(());
+    };
+    for (key, row) in &replica.replay(&mut extend)?.shard.logs {
+        if let Some((id, end)) = ends.get(key).filter(|(_, end)| *end < row.end) {
+            bail!(
+                Corrupt,
+                "{id} ends at offset {end}, but its shard has stored records up to offset {}",
+                row.end
+            );
         }
-        Ok(())
-    });
-    checked.map_err(|error| with_advice(error.attach(InShard(shard)), cluster))
+    }
+    Ok(())
 }
 
 /// Describes something that a `newer` catalog has and `own` lacks. Added partitions do not count,
@@ -611,8 +645,6 @@ struct Logs<'a> {
     topics: BTreeMap<u128, Topic>,
     /// The data shards of which the directory has replicas.
     own_shards: BTreeSet<u32>,
-    /// The topics of the catalog whose directories were gone. They begin empty.
-    lost_topics: BTreeSet<u128>,
     /// The partitions that have all records of a replica in another directory.
     copied: BTreeSet<PartitionKey>,
     /// The partitions that have all records of a backup, and so may contradict a journal.
@@ -626,29 +658,33 @@ struct Logs<'a> {
 }
 
 impl<'a> Logs<'a> {
-    fn open(broker: &'a Broker, catalog: &CatalogCopy) -> Result<Self> {
+    fn open(broker: &'a Broker, catalog: &CatalogCopy, is_backup: bool) -> Result<Self> {
         let mut topics = BTreeMap::new();
         for name in broker.topics()? {
             let topic = broker.topic(&name)?;
             topics.insert(topic.id(), topic);
         }
-        let mut lost_topics = BTreeSet::new();
+        let mut lacks_topics = false;
         for (id, row) in catalog.state.iter().flat_map(|state| &state.catalog.topics) {
-            if !topics.contains_key(id) {
+            if topics.contains_key(id) {
+                continue;
+            }
+            if is_backup {
+                lacks_topics = true;
+            } else {
+                // Its directory is gone. The journals or other directories have its records.
                 broker.apply_creation(&row.name, &parse_settings(&row.settings)?)?;
                 topics.insert(*id, broker.topic(&row.name)?);
-                lost_topics.insert(*id);
             }
         }
         Ok(Self {
             broker,
             topics,
-            lost_topics,
             own_shards: catalog.shards.clone(),
             copied: BTreeSet::new(),
             backed_up: BTreeSet::new(),
             catalog_len: catalog.entry_count(),
-            lacks_topics: false,
+            lacks_topics,
             purges: catalog.purges.clone(),
         })
     }
@@ -669,7 +705,7 @@ impl<'a> Logs<'a> {
     }
 
     fn has_replica(&self, topic: &Topic, number: u32) -> bool {
-        self.own_shards.contains(&topic.shard_of(number)) && !self.lost_topics.contains(&topic.id())
+        self.own_shards.contains(&topic.shard_of(number))
             || self.copied.contains(&(topic.id(), number))
     }
 
@@ -711,10 +747,6 @@ impl<'a> Logs<'a> {
                 let mut framed = [&[0; FRAME_LEN], &batch[..]].concat();
                 place(&mut framed, offset, epoch);
                 let key = (*topic_id, *partition);
-                if self.lost_topics.contains(topic_id) && offset > log.log_end_offset() {
-                    contradicted.insert(key);
-                    return Ok(());
-                }
                 if self.backed_up.contains(&key)
                     && offset < log.log_end_offset()
                     && let Some(batch) = BatchRef::verify(&framed[FRAME_LEN..])
@@ -746,12 +778,12 @@ impl<'a> Logs<'a> {
         Ok(())
     }
 
-    /// Replaces partitions by those of another directory. `is_wanted` gets the topic and the shard of
-    /// each, and `before_copy` the shard.
+    /// Replaces partitions of `shards` by those of another directory. `before_copy` gets the shard of
+    /// each.
     fn take_partitions(
         &mut self,
         other: &Survivor,
-        is_wanted: &dyn Fn(&Topic, u32) -> bool,
+        shards: &BTreeSet<u32>,
         choice: Choice,
         before_copy: &mut dyn FnMut(u32) -> Result<()>,
     ) -> Result<()> {
@@ -765,10 +797,15 @@ impl<'a> Logs<'a> {
                 topic.extend_shards(&found.definition().shards);
             }
             let (key, shard) = ((topic.id(), number), found.shard_of(number));
-            if !is_wanted(&topic, shard) {
+            if !shards.contains(&shard) {
                 return Ok(());
             }
-            let (own, source) = (self.find(key.0, number)?, ReplicaLog(found.log(number)?));
+            let own = match self.find(key.0, number) {
+                // The copy also replaces a partition that cannot be opened.
+                Err(error) if choice == Choice::Other && error.is_permanent() => None,
+                own => own?,
+            };
+            let source = ReplicaLog(found.log(number)?);
             self.copied.insert(key);
             if choice == Choice::Longer {
                 self.backed_up.insert(key);

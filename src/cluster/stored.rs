@@ -233,7 +233,7 @@ impl CatalogCopy {
                 .update(|copy| *copy = self.clone());
         }
         // The rename is atomic, and the rest of the directory is removed later.
-        directory.rename(&shard.to_string(), &format!("{shard}-removed"))?;
+        directory.rename(&shard.to_string(), &removed_name(shard))?;
         directory.sync()
     }
 
@@ -294,6 +294,15 @@ impl CatalogCopy {
 /// Whether the directory `~cluster` is that of a backup.
 pub(super) fn is_backup(directory: &dyn Directory) -> Result<bool> {
     Ok(directory.names()?.iter().any(|name| name == CATALOG_COPY))
+}
+
+/// Whether [`CatalogCopy::remove_shard`] has removed a journal from the directory `~cluster`.
+pub(super) fn was_removed(directory: &dyn Directory, shard: u32) -> Result<bool> {
+    Ok(directory.names()?.contains(&removed_name(shard)))
+}
+
+fn removed_name(shard: u32) -> String {
+    format!("{shard}-removed")
 }
 
 /// Marks an error with the shard whose files have caused it.

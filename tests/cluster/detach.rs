@@ -465,14 +465,19 @@ fn a_partition_that_has_lost_its_files_is_never_taken_for_complete() -> Result<(
 
     let without_topic = whole.after_kill();
     without_topic.root().remove_directory("orders")?;
-    let (report, _) = detach(&without_topic.after_kill())?;
-    let has_replicas = report.partitions.iter().map(|it| it.has_replica);
-    assert_eq!(Vec::from_iter(has_replicas), [false; 3]);
+    let refused = Cluster::detach_in(without_topic.root(), &[older.root()]).unwrap_err();
+    assert!(refused.to_string().contains("orders-"), "{refused}");
+    assert!(!without_topic.root().names()?.contains(&"orders".into()));
     assert_eq!(count_after(&without_topic, &whole)?, 31);
     Cluster::detach_in(older.root(), &[without_topic.root()]).unwrap_err();
     // Neither refusal has taken the journals away.
     let (report, _) = detach(&older.after_kill())?;
     assert!(report.partitions.iter().all(|it| it.has_replica));
+
+    let without_partition = whole.after_kill();
+    let orders = without_partition.root().open_directory("orders")?;
+    orders.remove_directory("0")?;
+    assert_eq!(count_after(&without_partition, &whole)?, 31);
 
     // This is what the tool advises for a shard that is incomplete.
     let without_journals = whole.after_kill();
