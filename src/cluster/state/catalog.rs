@@ -263,7 +263,12 @@ impl CatalogState {
     /// Raises the level to the highest one that all `members` support.
     pub(crate) fn raise_level(&mut self, members: &Members) {
         let lowest = members.nodes().map(|(_, broker)| broker.level).min();
-        self.level = self.level.max(lowest.unwrap_or(0));
+        let old = self.level;
+        self.level = old.max(lowest.unwrap_or(0));
+        if (old + 1..=self.level).contains(&OFFSETS_TOPIC_LEVEL) {
+            // Some members may have subscribed to that topic already.
+            self.with_coordinator(Coordinator::update_topics);
+        }
     }
 
     pub(super) fn place(

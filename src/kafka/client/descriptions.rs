@@ -122,6 +122,8 @@ pub(super) fn describe(topics: &Topics, name: &str) -> Result<GroupDescription> 
     if group.members.is_empty() && rows.is_empty() {
         bail!(NotFound, "there is no group {name}");
     }
+    // A pattern such as `.*` matches this topic, which no handle can open.
+    rows.retain(|partition, _| *partition.topic != *OFFSETS_TOPIC);
     let mut logs = Vec::new();
     for (partition, (committed, member_id)) in rows {
         let Some(topic) = unless(ErrorKind::NotFound, topics.find(&partition.topic)).transpose()
