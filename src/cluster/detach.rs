@@ -23,7 +23,9 @@ use crate::cluster::catch_up::read_records;
 use crate::cluster::metadata::Metadata;
 use crate::cluster::raft::state_machine::match_topics;
 use crate::cluster::replica_log::{BatchSummary, PartitionKey, ReplicaLog};
-use crate::cluster::stored::{CatalogCopy, InShard, StoredReplica, is_backup, was_removed};
+use crate::cluster::stored::{
+    CatalogCopy, InShard, JournalEnd, StoredReplica, is_backup, was_removed,
+};
 use crate::cluster::types::parse_settings;
 use crate::coordinator::{
     Committed, CommittedOffset, Offsets, Status, TransactionState, Transactions,
@@ -182,27 +184,18 @@ fn recover(
     let mut catalog = replay_catalog(broker, &own).map_err(|error| with_advice(error, &*own))?;
     let is_own_backup = is_backup(&*own)?;
     let mut logs = Logs::open(broker, &catalog, is_own_backup)?;
-    // If the copying is interrupted, the partitions of the shard are incomplete.
-    let mut disown = |shard| match catalog.shards.contains(&shard) {
-        true => catalog.remove_shard(&own, shard),
-        false => Ok(()),
-    };
     for (other, shards) in others.iter().zip(&newer_shards) {
         for &shard in shards {
-            disown(shard)?;
-            // An earlier attempt may have stored records from the own journal that were never
-            // committed. Without a journal, all records here are committed.
-            let choice = match was_removed(&*own, shard)? {
-                true => Choice::Other,
-                false => Choice::Longer,
-            };
-            logs.take_partitions(other, &[shard].into(), choice, &mut |_| Ok(()))?;
+            let choice = Choice::for_shard(&*own, &catalog, shard)?;
+            catalog.note_inconsistency(&own)?;
+            catalog.remove_journal(&*own, shard)?;
+            logs.take_partitions(other, &[shard].into(), choice, &mut || Ok(()))?;
+            logs.whole_shards.insert(shard);
         }
     }
     for other in &others {
         if is_backup(&*other.cluster)? {
-            // The own journal is still needed, and notices an incomplete partition.
-            let mut before_copy = |shard| if is_own_backup { disown(shard) } else { Ok(()) };
+            let mut before_copy = || catalog.note_inconsistency(&own);
             let shards = &other.catalog.shards;
             logs.take_partitions(other, shards, Choice::Longer, &mut before_copy)?;
         }
@@ -287,38 +280,44 @@ fn choose_shards(
     catalog: &CatalogCopy,
     others: &[Survivor],
 ) -> Result<Vec<BTreeSet<u32>>> {
-    let is_own_backup = is_backup(own)?;
-    let (mut newer_shards, mut own_shards) = (vec![BTreeSet::new(); others.len()], Vec::new());
+    let mut needed = empty_partitions(catalog);
+    let mut topic_ids = BTreeSet::new();
+    for_each_partition(broker, |topic, number| {
+        topic_ids.insert(topic.id());
+        // With a catalog, any other topic is about to be deleted.
+        if catalog.state.is_none() {
+            needed.insert((topic.id(), number), ((topic.name(), number).into(), 0));
+        }
+        Ok(())
+    })?;
+    let mut backups = Vec::new();
+    for other in others {
+        if is_backup(own)? {
+            // A backup has no journals, which would notice a topic that is missing here.
+            other.ensure_topics_are_among(&topic_ids, catalog)?;
+        }
+        if is_backup(&*other.cluster)? {
+            for &shard in &other.catalog.shards {
+                backups.push(other.verify(shard, &needed)?);
+            }
+        }
+    }
+
+    let mut newer_shards = vec![BTreeSet::new(); others.len()];
     for shard in 1..=SHARD_COUNT_MAX {
         let own_end = catalog.end_of(shard);
-        let is_better = |end: Option<_>| {
-            let is_own_damaged = || verify_shard(broker, own, catalog, shard).is_err();
-            end > own_end || end.is_some() && end == own_end && is_own_damaged()
-        };
         let ends = others.iter().map(|other| other.catalog.end_of(shard));
-        match ends.zip(0..).max() {
-            Some((end, index)) if is_better(end) => drop(newer_shards[index].insert(shard)),
-            _ => own_shards.extend(own_end.map(|_| shard)),
+        let end = ends.max().flatten();
+        let is_own_damaged = || verify_shard(broker, own, shard, &needed).is_err();
+        if end > own_end || end.is_some() && end == own_end && is_own_damaged() {
+            let index = first_intact(others, shard, end, &needed)?;
+            newer_shards[index].insert(shard);
+            if Choice::for_shard(own, catalog, shard)? == Choice::Other {
+                continue;
+            }
         }
-    }
-    let mut backups = Vec::new();
-    for (other, shards) in others.iter().zip(&newer_shards) {
-        match is_backup(&*other.cluster)? {
-            true => backups.push(other.verify(&other.catalog.shards)?),
-            false => drop(other.verify(shards)?),
-        }
-    }
-    let mut topic_ids = BTreeSet::new();
-    for name in broker.topics()? {
-        topic_ids.insert(broker.topic(&name)?.id());
-    }
-    // A backup has no journals, which would notice a topic that is missing here.
-    for other in others.iter().filter(|_| is_own_backup) {
-        other.ensure_topics_are_among(&topic_ids, catalog)?;
-    }
-    for shard in own_shards {
-        // A damaged batch stays as it is, because the other records are still of use.
-        let mut ends = empty_partitions(catalog);
+        // The own files are needed. A damaged batch stays, because the other records are of use.
+        let mut ends = needed.clone();
         ends.extend(ends_of(broker, shard, |log| Ok(log.log_end_offset()))?);
         for (key, (_, end)) in &mut ends {
             let backed_up = backups.iter().filter_map(|ends| ends.get(key));
@@ -328,6 +327,25 @@ fn choose_shards(
         checked.map_err(|error| with_advice(error.attach(InShard(shard)), own))?;
     }
     Ok(newer_shards)
+}
+
+/// The index of the first directory whose journal of `shard` has this `end`, and that can be read.
+fn first_intact(
+    others: &[Survivor],
+    shard: u32,
+    end: Option<JournalEnd>,
+    needed: &Ends,
+) -> Result<usize> {
+    let mut refusal = None;
+    for (index, other) in others.iter().enumerate() {
+        if other.catalog.end_of(shard) == end {
+            match other.verify(shard, needed) {
+                Ok(_) => return Ok(index),
+                Err(error) => refusal = Some(error),
+            }
+        }
+    }
+    Err(refusal.expect("one of the directories has this end"))
 }
 
 /// Adds to the error of a shard how the user can go on without its journal.
@@ -452,15 +470,9 @@ impl Survivor {
         read(&options.open_read_only_in(self.directory.clone())?)
     }
 
-    /// As [`verify_shard`], for each of `shards`.
-    fn verify(&self, shards: &BTreeSet<u32>) -> Result<Ends> {
-        let verified = self.read(|source| {
-            let mut ends = Ends::new();
-            for &shard in shards {
-                ends.extend(verify_shard(source, &*self.cluster, &self.catalog, shard)?);
-            }
-            Ok(ends)
-        });
+    /// As [`verify_shard`].
+    fn verify(&self, shard: u32, needed: &Ends) -> Result<Ends> {
+        let verified = self.read(|source| verify_shard(source, &*self.cluster, shard, needed));
         verified.map_err(|error| match error.kind() {
             ErrorKind::Locked => error,
             kind => {
@@ -509,15 +521,15 @@ fn ends_of(
 }
 
 /// Fails unless the partitions of a shard can be read, and have all its records together with the
-/// journal in `cluster`.
+/// journal in `cluster`. Each of the `needed` partitions that has no files counts as empty.
 fn verify_shard(
     broker: &Broker,
     cluster: &dyn Directory,
-    catalog: &CatalogCopy,
     shard: u32,
+    needed: &Ends,
 ) -> Result<Ends> {
     let found = ends_of(broker, shard, verify_log)?;
-    let mut ends = empty_partitions(catalog);
+    let mut ends = needed.clone();
     ends.extend(found.clone());
     ensure_journal_completes(cluster, shard, ends).map(|()| found)
 }
@@ -638,13 +650,25 @@ enum Choice {
     Longer,
 }
 
+impl Choice {
+    /// For a shard whose journal comes from another directory. Only the own journal can have stored
+    /// records that were never committed, and an earlier attempt may have removed it.
+    fn for_shard(own: &dyn Directory, catalog: &CatalogCopy, shard: u32) -> Result<Self> {
+        if catalog.end_of(shard).is_some() || was_removed(own, shard)? {
+            Ok(Self::Other)
+        } else {
+            Ok(Self::Longer)
+        }
+    }
+}
+
 /// The partitions of the directory that is being detached.
 struct Logs<'a> {
     broker: &'a Broker,
     /// By id.
     topics: BTreeMap<u128, Topic>,
-    /// The data shards of which the directory has replicas.
-    own_shards: BTreeSet<u32>,
+    /// The data shards of which the directory has replicas, or has got them from another broker.
+    whole_shards: BTreeSet<u32>,
     /// The partitions that have all records of a replica in another directory.
     copied: BTreeSet<PartitionKey>,
     /// The partitions that have all records of a backup, and so may contradict a journal.
@@ -680,7 +704,7 @@ impl<'a> Logs<'a> {
         Ok(Self {
             broker,
             topics,
-            own_shards: catalog.shards.clone(),
+            whole_shards: catalog.shards.clone(),
             copied: BTreeSet::new(),
             backed_up: BTreeSet::new(),
             catalog_len: catalog.entry_count(),
@@ -705,7 +729,7 @@ impl<'a> Logs<'a> {
     }
 
     fn has_replica(&self, topic: &Topic, number: u32) -> bool {
-        self.own_shards.contains(&topic.shard_of(number))
+        self.whole_shards.contains(&topic.shard_of(number))
             || self.copied.contains(&(topic.id(), number))
     }
 
@@ -778,14 +802,13 @@ impl<'a> Logs<'a> {
         Ok(())
     }
 
-    /// Replaces partitions of `shards` by those of another directory. `before_copy` gets the shard of
-    /// each.
+    /// Replaces partitions of `shards` by those of another directory.
     fn take_partitions(
         &mut self,
         other: &Survivor,
         shards: &BTreeSet<u32>,
         choice: Choice,
-        before_copy: &mut dyn FnMut(u32) -> Result<()>,
+        before_copy: &mut dyn FnMut() -> Result<()>,
     ) -> Result<()> {
         self.merge_purges(other.catalog.purges.clone());
         let take = |found: &Topic, number| {
@@ -819,7 +842,7 @@ impl<'a> Logs<'a> {
                 }
             }
             drop(own);
-            before_copy(shard)?;
+            before_copy()?;
             copy_log(&source, &topic, number)
         };
         other.read(|source| for_each_partition(source, take))
@@ -926,15 +949,17 @@ impl<'a> Logs<'a> {
     }
 }
 
-/// Replaces a partition of `topic` by a copy of `source`.
+/// Replaces a partition of `topic` by a copy of `source`, as a whole or not at all.
 fn copy_log(source: &ReplicaLog, topic: &Topic, number: u32) -> Result<()> {
     let start = source.log_start_offset();
     let mut copied = read_records(source, start)?;
     // The log may start within its first batch.
     let first = copied.batches.first();
     let first = first.and_then(|(_, batch)| BatchRef::verify(batch));
-    topic.renew_log(number, first.map_or(start, |batch| batch.base_offset()))?;
-    let log = ReplicaLog(topic.log(number)?);
+    let new = topic.begin_replacement(number)?;
+    let log = ReplicaLog(new.log().clone());
+    log.0
+        .begin_at(first.map_or(start, |batch| batch.base_offset()))?;
     log.0.advance_time(copied.time);
     while !copied.batches.is_empty() {
         for (time, batch) in &copied.batches {
@@ -945,7 +970,7 @@ fn copy_log(source: &ReplicaLog, topic: &Topic, number: u32) -> Result<()> {
     if log.log_start_offset() < start {
         log.delete_records(start)?;
     }
-    Ok(())
+    new.commit()
 }
 
 fn is_being_committed(transaction: &TransactionState) -> bool {

@@ -220,21 +220,24 @@ impl CatalogCopy {
         self.ends.get(&shard).copied()
     }
 
-    /// Removes a replica from this and from its `directory`. The files of its partitions stay.
-    pub(super) fn remove_shard(
-        &mut self,
-        directory: &Arc<dyn Directory>,
-        shard: u32,
-    ) -> Result<()> {
-        self.shards.remove(&shard);
-        self.is_consistent = false;
-        if is_backup(&**directory)? {
-            return AtomicFile::<Self>::open(directory.clone())?
-                .update(|copy| *copy = self.clone());
+    /// Removes the journal of a shard from this and from its `directory`, if there is one. The files
+    /// of its partitions stay.
+    pub(super) fn remove_journal(&mut self, directory: &dyn Directory, shard: u32) -> Result<()> {
+        if self.ends.remove(&shard).is_none() {
+            return Ok(());
         }
+        self.shards.remove(&shard);
         // The rename is atomic, and the rest of the directory is removed later.
         directory.rename(&shard.to_string(), &removed_name(shard))?;
         directory.sync()
+    }
+
+    /// Notes durably that a backup gets records from another moment.
+    pub(super) fn note_inconsistency(&mut self, directory: &Arc<dyn Directory>) -> Result<()> {
+        if !std::mem::take(&mut self.is_consistent) {
+            return Ok(());
+        }
+        AtomicFile::<Self>::open(directory.clone())?.update(|copy| *copy = self.clone())
     }
 
     /// Where the journal of the catalog ends.
@@ -296,7 +299,7 @@ pub(super) fn is_backup(directory: &dyn Directory) -> Result<bool> {
     Ok(directory.names()?.iter().any(|name| name == CATALOG_COPY))
 }
 
-/// Whether [`CatalogCopy::remove_shard`] has removed a journal from the directory `~cluster`.
+/// Whether [`CatalogCopy::remove_journal`] has removed a journal from the directory `~cluster`.
 pub(super) fn was_removed(directory: &dyn Directory, shard: u32) -> Result<bool> {
     Ok(directory.names()?.contains(&removed_name(shard)))
 }

@@ -367,6 +367,38 @@ fn each_shard_is_taken_from_the_directory_that_is_furthest_ahead() -> Result<()>
 }
 
 #[test]
+fn a_backup_that_is_mended_from_an_older_one_keeps_its_later_topics_at_any_power_cut() -> Result<()>
+{
+    let (_network, servers) = three();
+    let (broker, [old, new]) = (&servers[0].broker, [7, 8].map(SimDisk::new));
+    fill(broker)?;
+    broker.backup_in(old.root())?;
+    broker.create_topic("later", TopicOptions::new().partitions(3))?;
+    broker.backup_in(new.root())?;
+    drop(servers);
+    let orders = new.root().open_directory("orders")?;
+    orders.remove_directory("0")?;
+    orders.create_directory("0")?;
+    orders.sync()?;
+
+    for operation_count in (0..).step_by(size(13, 5, 1) as usize) {
+        let disk = new.after_power_cut();
+        disk.stop_after(operation_count);
+        if Cluster::detach_in(disk.root(), &[old.after_kill().root()]).is_ok() {
+            break;
+        }
+        let disk = disk.after_power_cut();
+        if disk.root().open_directory("~cluster").is_ok() {
+            let report = Cluster::detach_in(disk.root(), &[old.after_kill().root()])?;
+            assert!(report.partitions.iter().all(|it| it.has_replica));
+            assert!(!report.is_consistent);
+        }
+        assert_filled(&Broker::options().open_in(disk.root())?)?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_directory_that_lacks_a_topic_of_a_newer_one_is_not_detached() -> Result<()> {
     let [empty, _, new] = backups_of_three_ages()?;
     let refused = Cluster::detach_in(empty.root(), &[new.root()]).unwrap_err();
@@ -469,6 +501,8 @@ fn a_partition_that_has_lost_its_files_is_never_taken_for_complete() -> Result<(
     assert!(refused.to_string().contains("orders-"), "{refused}");
     assert!(!without_topic.root().names()?.contains(&"orders".into()));
     assert_eq!(count_after(&without_topic, &whole)?, 31);
+    let cluster = without_topic.root().open_directory("~cluster")?;
+    cluster.remove_directory("0")?;
     Cluster::detach_in(older.root(), &[without_topic.root()]).unwrap_err();
     // Neither refusal has taken the journals away.
     let (report, _) = detach(&older.after_kill())?;
