@@ -7,6 +7,7 @@
 
 use super::*;
 use crate::support::delay::vary_timing;
+use crate::support::wait::wait_for;
 use annals::{
     ConsumerOptions, Delivery, RecordStream, Transaction, TransactionalProducer, TypedTopic,
 };
@@ -194,7 +195,13 @@ impl World {
         self.rival = None;
         let inputs = Vec::from_iter(0..self.input_count);
         for _ in 0..CALM_ROUNDS_MAX {
-            let outcome = round(&mut self, &mut producer);
+            // A new producer does not wait for the thread that still commits for the old one.
+            let outcome = wait_for("the last commit of an earlier producer to end", || {
+                let outcome = round(&mut self, &mut producer);
+                let error = outcome.as_ref().err().map(ToString::to_string);
+                let is_early = error.is_some_and(|it| it.ends_with("and has not ended"));
+                (!is_early).then_some(outcome)
+            });
             self.note(format!("-- the round ends with {outcome:?}"));
             if matches!(outcome, Ok(0)) && self.copied()? == inputs {
                 return Ok(());
