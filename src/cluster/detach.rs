@@ -414,7 +414,7 @@ impl Survivor {
         let cluster = cluster_directory(&**directory)?;
         // Its broker must not run.
         let _lock = directory.lock()?;
-        let catalog = CatalogCopy::read(&cluster).map_err(|it| with_advice(it, &*cluster))?;
+        let catalog = CatalogCopy::read(&cluster).map_err(|it| unreadable(&**directory, it))?;
         let path = directory.path().display();
         if catalog.cluster != own.cluster {
             bail!(Conflict, "{path} belongs to another cluster");
@@ -473,18 +473,22 @@ impl Survivor {
     /// As [`verify_shard`].
     fn verify(&self, shard: u32, needed: &Ends) -> Result<Ends> {
         let verified = self.read(|source| verify_shard(source, &*self.cluster, shard, needed));
-        verified.map_err(|error| match error.kind() {
-            ErrorKind::Locked => error,
-            kind => {
-                let message = format!(
-                    "{} cannot be read. Nothing was taken from this directory. To go on without it, \
-                     leave it out. The cause: {error}",
-                    self.directory.path().display()
-                );
-                error.restate(kind, message)
-            }
-        })
+        verified.map_err(|error| unreadable(&*self.directory, error))
     }
+}
+
+/// Adds to the error of another directory how the user can go on.
+fn unreadable(directory: &dyn Directory, error: Error) -> Error {
+    let kind = error.kind();
+    if [ErrorKind::Locked, ErrorKind::Unsupported].contains(&kind) {
+        return error;
+    }
+    let message = format!(
+        "{} cannot be read, and nothing was taken from it. Leave it out, or detach that directory \
+         and name this one among the others. The cause: {error}",
+        directory.path().display()
+    );
+    error.restate(kind, message)
 }
 
 /// The name of each partition, and the offset at which its files end.
@@ -774,7 +778,9 @@ impl<'a> Logs<'a> {
                 if self.backed_up.contains(&key)
                     && offset < log.log_end_offset()
                     && let Some(batch) = BatchRef::verify(&framed[FRAME_LEN..])
-                    && log.find_contradiction(&BatchSummary::of(batch))?.is_some()
+                    // The backup ends with a whole batch, even if it has deleted that batch.
+                    && (batch.next_offset() > log.log_end_offset()
+                        || log.find_contradiction(&BatchSummary::of(batch))?.is_some())
                 {
                     contradicted.insert(key);
                     return Ok(());

@@ -175,6 +175,7 @@ fn a_power_cut_at_any_moment_of_detaching_loses_nothing() -> Result<()> {
 #[test]
 fn a_damaged_replica_is_named_and_can_be_left_out() -> Result<()> {
     let disk = survivor(fill)?;
+    let intact = disk.after_kill();
     let cluster = disk.root().open_directory("~cluster")?;
     let checkpoint = cluster.open_directory("2")?.open("checkpoint")?;
     checkpoint.write_at(b"damage", 20)?;
@@ -182,6 +183,16 @@ fn a_damaged_replica_is_named_and_can_be_left_out() -> Result<()> {
     let error = Cluster::detach_in(disk.root(), &[]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Corrupt);
     assert!(error.to_string().contains("shard 2"), "{error}");
+
+    // The partitions of another directory count only with their journal, so it must not be removed.
+    let backup = SimDisk::new(7);
+    let viewer = Broker::options().open_read_only_in(intact.root())?;
+    viewer.backup_in(backup.root())?;
+    let refused = Cluster::detach_in(backup.root(), &[disk.after_kill().root()]).unwrap_err();
+    assert!(
+        refused.to_string().contains("detach that directory"),
+        "{refused}"
+    );
 
     cluster.remove_directory("2")?;
     let report = wait_for("lock", || Cluster::detach_in(disk.root(), &[]).ok());
@@ -602,7 +613,7 @@ fn a_backup_wins_against_the_journal_of_a_leader_that_was_replaced() -> Result<(
         let log = leader.broker.topic("orders").ok()?.partition(0).ok()?;
         let end = log.log_end_offset();
         leader.is_silent.store(true, Ordering::Relaxed);
-        let receipt = log.append([Record::new("in doubt")]);
+        let receipt = log.append([Record::new("in doubt"), Record::new("in doubt")]);
         let stored = try_within(Duration::from_secs(5), || {
             let (report, _) = detach(&leader.disk.after_kill()).map_err(drop)?;
             (report.partitions[0].log_end_offset > end)
@@ -629,6 +640,13 @@ fn a_backup_wins_against_the_journal_of_a_leader_that_was_replaced() -> Result<(
         let alone = Broker::options().open_in(own.root())?;
         assert_eq!(values(&alone, "orders"), expected);
     }
+
+    // This backup ends in the middle of the batch in doubt, and has no batch to compare.
+    let (end, emptied) = (log.log_end_offset(), SimDisk::new(8));
+    log.delete_records(end)?;
+    broker.backup_in(emptied.root())?;
+    let report = Cluster::detach_in(stale.root(), &[emptied.root()])?;
+    assert_eq!(report.partitions[0].log_end_offset, end);
     Ok(())
 }
 
