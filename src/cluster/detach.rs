@@ -175,9 +175,7 @@ fn recover(
     let catalog = CatalogCopy::read(&own).map_err(|error| with_advice(error, &*own))?;
     let others = others.iter().map(|other| Survivor::open(other, &catalog));
     let others = others.collect::<Result<Vec<_>>>()?;
-    if let Some(newest) = others.iter().max_by_key(|it| it.catalog.catalog_end()) {
-        newest.ensure_catalog_adds_nothing(&catalog)?;
-    }
+    ensure_no_topic_is_left_behind(broker, &*own, &catalog, &others)?;
     let newer_shards = choose_shards(broker, &*own, &catalog, &others)?;
 
     // This makes the first changes. All that can refuse a directory comes before it.
@@ -272,6 +270,52 @@ fn recover(
     })
 }
 
+/// Only records are taken from `others`. So this fails if one of them has a topic that the result
+/// would lack, or a newer catalog that says something else.
+fn ensure_no_topic_is_left_behind(
+    broker: &Broker,
+    own: &dyn Directory,
+    catalog: &CatalogCopy,
+    others: &[Survivor],
+) -> Result<()> {
+    let (on_disk, listed) = (topics_on_disk(broker)?, catalog.topic_names());
+    let is_own_backup = is_backup(own)?;
+    for other in others {
+        let mut topics = other.read(topics_on_disk)?;
+        topics.extend(other.catalog.topic_names());
+        let is_lost = |id: &u128| match (&catalog.state, &other.catalog.state) {
+            // Only a journal can bring back the records of a topic whose files are gone.
+            (Some(_), _) if listed.contains_key(id) => is_own_backup,
+            // The newer one of two catalogs decides, below.
+            (Some(_), Some(_)) => false,
+            _ => true,
+        };
+        let mut missing = topics.iter().filter(|(id, _)| !on_disk.contains_key(id));
+        if let Some((_, name)) = missing.find(|(id, _)| is_lost(id)) {
+            return Err(other.has_more(&format!("the topic {name}")));
+        }
+    }
+    let newest = others.iter().max_by_key(|it| it.catalog.catalog_end());
+    let Some(newest) = newest.filter(|it| it.catalog.catalog_end() > catalog.catalog_end()) else {
+        return Ok(());
+    };
+    // Without a catalog, this directory may have later topics, which count more than offsets.
+    let known = newest.catalog.topic_names();
+    if catalog.state.is_none() && !on_disk.keys().all(|id| known.contains_key(id)) {
+        return Ok(());
+    }
+    match find_difference(catalog, &newest.catalog)? {
+        Some(difference) => Err(newest.has_more(&format!("a newer catalog with {difference}"))),
+        None => Ok(()),
+    }
+}
+
+/// The names of the topics that a directory has files of, by id.
+fn topics_on_disk(broker: &Broker) -> Result<BTreeMap<u128, String>> {
+    let names = broker.topics()?.into_iter();
+    Result::from_iter(names.map(|name| Ok((broker.topic(&name)?.id(), name))))
+}
+
 /// For each of `others`, the shards whose journals replace the own ones. This changes nothing, and
 /// fails unless all records that will be needed can be read.
 fn choose_shards(
@@ -281,9 +325,7 @@ fn choose_shards(
     others: &[Survivor],
 ) -> Result<Vec<BTreeSet<u32>>> {
     let mut needed = empty_partitions(catalog);
-    let mut topic_ids = BTreeSet::new();
     for_each_partition(broker, |topic, number| {
-        topic_ids.insert(topic.id());
         // With a catalog, any other topic is about to be deleted.
         if catalog.state.is_none() {
             needed.insert((topic.id(), number), ((topic.name(), number).into(), 0));
@@ -292,10 +334,6 @@ fn choose_shards(
     })?;
     let mut backups = Vec::new();
     for other in others {
-        if is_backup(own)? {
-            // A backup has no journals, which would notice a topic that is missing here.
-            other.ensure_topics_are_among(&topic_ids, catalog)?;
-        }
         if is_backup(&*other.cluster)? {
             for &shard in &other.catalog.shards {
                 backups.push(other.verify(shard, &needed)?);
@@ -426,41 +464,14 @@ impl Survivor {
         })
     }
 
-    /// Fails if this catalog is newer than `own`, and says something else that matters.
-    fn ensure_catalog_adds_nothing(&self, own: &CatalogCopy) -> Result<()> {
-        if self.catalog.catalog_end() <= own.catalog_end() {
-            return Ok(());
-        }
-        if let Some(difference) = find_difference(own, &self.catalog)? {
-            bail!(
-                Conflict,
-                "{} is newer, and has {difference}, which would be lost: detach that directory, \
-                 and name this one among the others",
-                self.directory.path().display()
-            );
-        }
-        Ok(())
-    }
-
-    /// Fails if this has a topic of the `own` catalog that is not among `topic_ids`.
-    fn ensure_topics_are_among(&self, topic_ids: &BTreeSet<u128>, own: &CatalogCopy) -> Result<()> {
-        let is_missing = |id| {
-            let mut states = own.state.iter();
-            !topic_ids.contains(&id) && states.any(|it| it.catalog.topics.contains_key(&id))
-        };
-        self.read(|source| {
-            for name in source.topics()? {
-                if is_missing(source.topic(&name)?.id()) {
-                    bail!(
-                        Conflict,
-                        "the backup lacks the files of the topic {name}: detach {}, and name the \
-                         backup among the others",
-                        self.directory.path().display()
-                    );
-                }
-            }
-            Ok(())
-        })
+    /// The refusal because this directory has something that the detached one cannot take over.
+    fn has_more(&self, difference: &str) -> Error {
+        error!(
+            Conflict,
+            "{} has {difference}, which would be lost: detach that directory, and name this one \
+             among the others",
+            self.directory.path().display()
+        )
     }
 
     /// Calls `read` with a broker that reads the directory.
@@ -484,8 +495,8 @@ fn unreadable(directory: &dyn Directory, error: Error) -> Error {
         return error;
     }
     let message = format!(
-        "{} cannot be read, and nothing was taken from it. Leave it out, or detach that directory \
-         and name this one among the others. The cause: {error}",
+        "{} cannot be read, and nothing was taken from it. Repair it, leave it out, or detach \
+         that directory and name this one among the others. The cause: {error}",
         directory.path().display()
     );
     error.restate(kind, message)

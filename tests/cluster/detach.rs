@@ -418,6 +418,29 @@ fn a_directory_that_lacks_a_topic_of_a_newer_one_is_not_detached() -> Result<()>
 }
 
 #[test]
+fn the_later_topics_of_a_directory_without_a_catalog_are_not_left_behind() -> Result<()> {
+    let (_network, mut servers) = three();
+    kill(servers.remove(0));
+    let (broker, backup) = (&servers[0].broker, SimDisk::new(7));
+    fill(broker)?;
+    broker.backup_in(backup.root())?;
+    let topic = broker.create_topic("later", TopicOptions::new())?;
+    topic.partition(0)?.append([Record::new("kept")]).wait()?;
+    let later = servers[0].disk.after_kill();
+    // This is what the tool advises for a catalog that is damaged.
+    let cluster = later.root().open_directory("~cluster")?;
+    cluster.remove_directory("0")?;
+
+    let refused = Cluster::detach_in(backup.root(), &[later.after_kill().root()]).unwrap_err();
+    assert!(refused.to_string().contains("topic later"), "{refused}");
+    let report = Cluster::detach_in(later.root(), &[backup.root()])?;
+    assert_eq!(report.group_count, None);
+    let alone = Broker::options().open_in(later.root())?;
+    assert_eq!(values(&alone, "later"), ["kept"]);
+    Ok(())
+}
+
+#[test]
 fn a_directory_with_older_settings_or_offsets_is_not_detached() -> Result<()> {
     type Change = fn(&Broker) -> Result<()>;
     let changes: [(Change, _); 3] = [
