@@ -35,6 +35,7 @@ use crate::record::{
     BatchRef, FRAME_LEN, Outcome, Record, Revision, SealedBatch, Timestamp, TopicPartition, place,
 };
 use crate::storage::log::{OffsetQuery, Purges};
+use crate::storage::settings::{KafkaConfigs, TopicDefinition, TopicOptions};
 use crate::storage::shard_map::SHARD_COUNT_MAX;
 use crate::storage::topic_kind::{ACLS_TOPIC, USERS_TOPIC};
 use crate::sys::disk::Directory;
@@ -138,7 +139,8 @@ pub(super) fn detach(
     let mut options = BrokerOptions::new().maintenance(Maintenance::Manual);
     options.peers = Some(Arc::new(Offline));
     let broker = options.open_in(directory.clone())?;
-    let report = recover(&broker, own, others)?;
+    // After a refusal, the directory has to be unlocked at once, because the next attempt may name it.
+    let report = recover(&broker, own, others).inspect_err(|_| drop(broker.close()))?;
     // The next open removes a directory with this prefix, if a crash leaves it.
     let removed = format!("{UNNAMED}cluster");
     directory.rename(CLUSTER_DIRECTORY, &removed)?;
@@ -278,11 +280,11 @@ fn ensure_no_topic_is_left_behind(
     catalog: &CatalogCopy,
     others: &[Survivor],
 ) -> Result<()> {
-    let (on_disk, listed) = (topics_on_disk(broker)?, catalog.topic_names());
+    let (on_disk, listed) = (topics_on_disk(broker)?, topics_in_catalog(catalog)?);
     let is_own_backup = is_backup(own)?;
     for other in others {
         let mut topics = other.read(topics_on_disk)?;
-        topics.extend(other.catalog.topic_names());
+        topics.extend(topics_in_catalog(&other.catalog)?);
         let is_lost = |id: &u128| match (&catalog.state, &other.catalog.state) {
             // Only a journal can bring back the records of a topic whose files are gone.
             (Some(_), _) if listed.contains_key(id) => is_own_backup,
@@ -291,8 +293,21 @@ fn ensure_no_topic_is_left_behind(
             _ => true,
         };
         let mut missing = topics.iter().filter(|(id, _)| !on_disk.contains_key(id));
-        if let Some((_, name)) = missing.find(|(id, _)| is_lost(id)) {
+        if let Some((_, (name, _))) = missing.find(|(id, _)| is_lost(id)) {
             return Err(other.has_more(&format!("the topic {name}")));
+        }
+        if catalog.state.is_some() && other.catalog.state.is_some() {
+            continue;
+        }
+        for (id, topic @ (name, _)) in &topics {
+            if (listed.get(id).or(on_disk.get(id))).is_some_and(|own| own != topic) {
+                bail!(
+                    Conflict,
+                    "{} has other settings of the topic {name}. One of the two directories has no \
+                     catalog, so it is unknown which are newer: detach the later directory alone",
+                    other.directory.path().display()
+                );
+            }
         }
     }
     let newest = others.iter().max_by_key(|it| it.catalog.catalog_end());
@@ -300,7 +315,7 @@ fn ensure_no_topic_is_left_behind(
         return Ok(());
     };
     // Without a catalog, this directory may have later topics, which count more than offsets.
-    let known = newest.catalog.topic_names();
+    let known = topics_in_catalog(&newest.catalog)?;
     if catalog.state.is_none() && !on_disk.keys().all(|id| known.contains_key(id)) {
         return Ok(());
     }
@@ -310,10 +325,25 @@ fn ensure_no_topic_is_left_behind(
     }
 }
 
-/// The names of the topics that a directory has files of, by id.
-fn topics_on_disk(broker: &Broker) -> Result<BTreeMap<u128, String>> {
+/// By id: the name of each topic, and its settings apart from the count of partitions.
+type Topics = BTreeMap<u128, (String, (TopicOptions, KafkaConfigs))>;
+
+fn to_entry(name: &str, topic: TopicDefinition) -> (u128, (String, (TopicOptions, KafkaConfigs))) {
+    let settings = (topic.options.partitions(1), topic.kafka_configs);
+    (topic.id, (name.to_owned(), settings))
+}
+
+fn topics_on_disk(broker: &Broker) -> Result<Topics> {
     let names = broker.topics()?.into_iter();
-    Result::from_iter(names.map(|name| Ok((broker.topic(&name)?.id(), name))))
+    Result::from_iter(names.map(|name| Ok(to_entry(&name, broker.topic(&name)?.definition()))))
+}
+
+fn topics_in_catalog(catalog: &CatalogCopy) -> Result<Topics> {
+    let rows = catalog
+        .state
+        .iter()
+        .flat_map(|it| it.catalog.topics.values());
+    Result::from_iter(rows.map(|row| Ok(to_entry(&row.name, parse_settings(&row.settings)?))))
 }
 
 /// For each of `others`, the shards whose journals replace the own ones. This changes nothing, and
@@ -469,7 +499,7 @@ impl Survivor {
         error!(
             Conflict,
             "{} has {difference}, which would be lost: detach that directory, and name this one \
-             among the others",
+             among the others. If that is refused too, detach the later directory alone",
             self.directory.path().display()
         )
     }
@@ -598,16 +628,8 @@ fn ensure_journal_completes(cluster: &dyn Directory, shard: u32, mut ends: Ends)
 /// Describes something that a `newer` catalog has and `own` lacks. Added partitions do not count,
 /// because they come with their records.
 fn find_difference(own: &CatalogCopy, newer: &CatalogCopy) -> Result<Option<String>> {
-    let topics_of = |copy: &CatalogCopy| {
-        let rows = copy.state.iter().flat_map(|state| &state.catalog.topics);
-        Result::<BTreeMap<_, _>>::from_iter(rows.map(|(id, row)| {
-            let topic = parse_settings(&row.settings)?;
-            let settings = (topic.options.partitions(1), topic.kafka_configs);
-            Ok((*id, (row.name.clone(), settings)))
-        }))
-    };
-    let mut own_topics = topics_of(own)?;
-    for (id, (name, settings)) in topics_of(newer)? {
+    let mut own_topics = topics_in_catalog(own)?;
+    for (id, (name, settings)) in topics_in_catalog(newer)? {
         match own_topics.remove(&id) {
             None => return Ok(Some(format!("the topic {name}"))),
             Some((_, own)) if own != settings => {

@@ -245,12 +245,6 @@ impl CatalogCopy {
         JournalEnd::at(self.state.as_ref().and_then(|state| state.applied))
     }
 
-    /// The names of the topics in the catalog, by id.
-    pub(super) fn topic_names(&self) -> BTreeMap<u128, String> {
-        let rows = self.state.iter().flat_map(|state| &state.catalog.topics);
-        rows.map(|(id, row)| (*id, row.name.to_string())).collect()
-    }
-
     /// How many entries of the catalog's journal this has seen.
     pub(super) fn entry_count(&self) -> u64 {
         self.state.as_ref().map_or(0, |state| state.digest().count)

@@ -427,12 +427,18 @@ fn the_later_topics_of_a_directory_without_a_catalog_are_not_left_behind() -> Re
     let topic = broker.create_topic("later", TopicOptions::new())?;
     topic.partition(0)?.append([Record::new("kept")]).wait()?;
     let later = servers[0].disk.after_kill();
+    broker.alter_topic("orders", |options| options.batch_bytes_max(2 << 20))?;
+    let altered = servers[0].disk.after_kill();
     // This is what the tool advises for a catalog that is damaged.
     let cluster = later.root().open_directory("~cluster")?;
     cluster.remove_directory("0")?;
 
     let refused = Cluster::detach_in(backup.root(), &[later.after_kill().root()]).unwrap_err();
     assert!(refused.to_string().contains("topic later"), "{refused}");
+    for [own, other] in [[&later, &altered], [&altered, &later]] {
+        let refused = Cluster::detach_in(own.root(), &[other.root()]).unwrap_err();
+        assert!(refused.to_string().contains("other settings"), "{refused}");
+    }
     let report = Cluster::detach_in(later.root(), &[backup.root()])?;
     assert_eq!(report.group_count, None);
     let alone = Broker::options().open_in(later.root())?;
