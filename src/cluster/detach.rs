@@ -35,7 +35,6 @@ use crate::record::{
     BatchRef, FRAME_LEN, Outcome, Record, Revision, SealedBatch, Timestamp, TopicPartition, place,
 };
 use crate::storage::log::{OffsetQuery, Purges};
-use crate::storage::settings::{KafkaConfigs, TopicDefinition, TopicOptions};
 use crate::storage::shard_map::SHARD_COUNT_MAX;
 use crate::storage::topic_kind::{ACLS_TOPIC, USERS_TOPIC};
 use crate::sys::disk::Directory;
@@ -44,6 +43,7 @@ use crate::sys::schedule::Maintenance;
 use crate::{Error, ErrorKind, Result};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 
 /// What [`Cluster::detach`](super::Cluster::detach) has found, and what may be missing.
@@ -175,6 +175,9 @@ fn recover(
     others: &[Arc<dyn Directory>],
 ) -> Result<DetachReport> {
     let catalog = CatalogCopy::read(&own).map_err(|error| with_advice(error, &*own))?;
+    if !others.is_empty() {
+        ensure_has_catalog(broker.path(), &catalog)?;
+    }
     let others = others.iter().map(|other| Survivor::open(other, &catalog));
     let others = others.collect::<Result<Vec<_>>>()?;
     ensure_no_topic_is_left_behind(broker, &*own, &catalog, &others)?;
@@ -280,70 +283,44 @@ fn ensure_no_topic_is_left_behind(
     catalog: &CatalogCopy,
     others: &[Survivor],
 ) -> Result<()> {
-    let (on_disk, listed) = (topics_on_disk(broker)?, topics_in_catalog(catalog)?);
-    let is_own_backup = is_backup(own)?;
-    for other in others {
-        let mut topics = other.read(topics_on_disk)?;
-        topics.extend(topics_in_catalog(&other.catalog)?);
-        let is_lost = |id: &u128| match (&catalog.state, &other.catalog.state) {
-            // Only a journal can bring back the records of a topic whose files are gone.
-            (Some(_), _) if listed.contains_key(id) => is_own_backup,
-            // The newer one of two catalogs decides, below.
-            (Some(_), Some(_)) => false,
-            _ => true,
-        };
-        let mut missing = topics.iter().filter(|(id, _)| !on_disk.contains_key(id));
-        if let Some((_, (name, _))) = missing.find(|(id, _)| is_lost(id)) {
-            return Err(other.has_more(&format!("the topic {name}")));
-        }
-        if catalog.state.is_some() && other.catalog.state.is_some() {
-            continue;
-        }
-        for (id, topic @ (name, _)) in &topics {
-            if (listed.get(id).or(on_disk.get(id))).is_some_and(|own| own != topic) {
-                bail!(
-                    Conflict,
-                    "{} has other settings of the topic {name}. One of the two directories has no \
-                     catalog, so it is unknown which are newer: detach the later directory alone",
-                    other.directory.path().display()
-                );
+    // A backup has no journals, which would notice a topic whose files are gone.
+    if is_backup(own)? {
+        let present = topic_ids(broker)?;
+        let listed = catalog.state.iter().flat_map(|state| &state.catalog.topics);
+        let missing = BTreeMap::from_iter(listed.filter(|(id, _)| !present.contains(id)));
+        for other in others {
+            let found = other.read(topic_ids)?;
+            if let Some(row) = found.iter().find_map(|id| missing.get(id)) {
+                return Err(other.has_more(&format!("the files of the topic {}", row.name)));
             }
         }
     }
     let newest = others.iter().max_by_key(|it| it.catalog.catalog_end());
-    let Some(newest) = newest.filter(|it| it.catalog.catalog_end() > catalog.catalog_end()) else {
-        return Ok(());
-    };
-    // Without a catalog, this directory may have later topics, which count more than offsets.
-    let known = topics_in_catalog(&newest.catalog)?;
-    if catalog.state.is_none() && !on_disk.keys().all(|id| known.contains_key(id)) {
-        return Ok(());
+    if let Some(newest) = newest.filter(|it| it.catalog.catalog_end() > catalog.catalog_end())
+        && let Some(difference) = find_difference(catalog, &newest.catalog)?
+    {
+        return Err(newest.has_more(&format!("a newer catalog with {difference}")));
     }
-    match find_difference(catalog, &newest.catalog)? {
-        Some(difference) => Err(newest.has_more(&format!("a newer catalog with {difference}"))),
-        None => Ok(()),
-    }
+    Ok(())
 }
 
-/// By id: the name of each topic, and its settings apart from the count of partitions.
-type Topics = BTreeMap<u128, (String, (TopicOptions, KafkaConfigs))>;
-
-fn to_entry(name: &str, topic: TopicDefinition) -> (u128, (String, (TopicOptions, KafkaConfigs))) {
-    let settings = (topic.options.partitions(1), topic.kafka_configs);
-    (topic.id, (name.to_owned(), settings))
-}
-
-fn topics_on_disk(broker: &Broker) -> Result<Topics> {
+/// The ids of the topics that a directory has files of.
+fn topic_ids(broker: &Broker) -> Result<BTreeSet<u128>> {
     let names = broker.topics()?.into_iter();
-    Result::from_iter(names.map(|name| Ok(to_entry(&name, broker.topic(&name)?.definition()))))
+    Result::from_iter(names.map(|name| Ok(broker.topic(&name)?.id())))
 }
 
-fn topics_in_catalog(catalog: &CatalogCopy) -> Result<Topics> {
-    let rows = catalog
-        .state
-        .iter()
-        .flat_map(|it| it.catalog.topics.values());
-    Result::from_iter(rows.map(|row| Ok(to_entry(&row.name, parse_settings(&row.settings)?))))
+/// Without a catalog, it is unknown whose topics and settings are the newer ones.
+fn ensure_has_catalog(directory: &Path, catalog: &CatalogCopy) -> Result<()> {
+    if catalog.state.is_none() {
+        bail!(
+            Conflict,
+            "{} has no catalog, so it cannot be combined with other directories: detach it by \
+             itself, and the others together without it",
+            directory.display()
+        );
+    }
+    Ok(())
 }
 
 /// For each of `others`, the shards whose journals replace the own ones. This changes nothing, and
@@ -354,14 +331,9 @@ fn choose_shards(
     catalog: &CatalogCopy,
     others: &[Survivor],
 ) -> Result<Vec<BTreeSet<u32>>> {
-    let mut needed = empty_partitions(catalog);
-    for_each_partition(broker, |topic, number| {
-        // With a catalog, any other topic is about to be deleted.
-        if catalog.state.is_none() {
-            needed.insert((topic.id(), number), ((topic.name(), number).into(), 0));
-        }
-        Ok(())
-    })?;
+    // A topic that cannot be opened must not be noticed only after the first change.
+    topic_ids(broker)?;
+    let needed = empty_partitions(catalog);
     let mut backups = Vec::new();
     for other in others {
         if is_backup(&*other.cluster)? {
@@ -483,6 +455,7 @@ impl Survivor {
         // Its broker must not run.
         let _lock = directory.lock()?;
         let catalog = CatalogCopy::read(&cluster).map_err(|it| unreadable(&**directory, it))?;
+        ensure_has_catalog(directory.path(), &catalog)?;
         let path = directory.path().display();
         if catalog.cluster != own.cluster {
             bail!(Conflict, "{path} belongs to another cluster");
@@ -499,7 +472,7 @@ impl Survivor {
         error!(
             Conflict,
             "{} has {difference}, which would be lost: detach that directory, and name this one \
-             among the others. If that is refused too, detach the later directory alone",
+             among the others",
             self.directory.path().display()
         )
     }
@@ -628,8 +601,16 @@ fn ensure_journal_completes(cluster: &dyn Directory, shard: u32, mut ends: Ends)
 /// Describes something that a `newer` catalog has and `own` lacks. Added partitions do not count,
 /// because they come with their records.
 fn find_difference(own: &CatalogCopy, newer: &CatalogCopy) -> Result<Option<String>> {
-    let mut own_topics = topics_in_catalog(own)?;
-    for (id, (name, settings)) in topics_in_catalog(newer)? {
+    let topics_of = |copy: &CatalogCopy| {
+        let rows = copy.state.iter().flat_map(|state| &state.catalog.topics);
+        Result::<BTreeMap<_, _>>::from_iter(rows.map(|(id, row)| {
+            let topic = parse_settings(&row.settings)?;
+            let settings = (topic.options.partitions(1), topic.kafka_configs);
+            Ok((*id, (row.name.clone(), settings)))
+        }))
+    };
+    let mut own_topics = topics_of(own)?;
+    for (id, (name, settings)) in topics_of(newer)? {
         match own_topics.remove(&id) {
             None => return Ok(Some(format!("the topic {name}"))),
             Some((_, own)) if own != settings => {

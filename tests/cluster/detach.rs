@@ -418,32 +418,18 @@ fn a_directory_that_lacks_a_topic_of_a_newer_one_is_not_detached() -> Result<()>
 }
 
 #[test]
-fn the_later_topics_of_a_directory_without_a_catalog_are_not_left_behind() -> Result<()> {
-    let (_network, mut servers) = three();
-    kill(servers.remove(0));
-    let (broker, backup) = (&servers[0].broker, SimDisk::new(7));
-    fill(broker)?;
-    broker.backup_in(backup.root())?;
-    let topic = broker.create_topic("later", TopicOptions::new())?;
-    topic.partition(0)?.append([Record::new("kept")]).wait()?;
-    let later = servers[0].disk.after_kill();
-    broker.alter_topic("orders", |options| options.batch_bytes_max(2 << 20))?;
-    let altered = servers[0].disk.after_kill();
+fn a_directory_without_a_catalog_is_detached_only_by_itself() -> Result<()> {
+    let whole = survivor(fill)?;
+    let without = whole.after_kill();
     // This is what the tool advises for a catalog that is damaged.
-    let cluster = later.root().open_directory("~cluster")?;
+    let cluster = without.root().open_directory("~cluster")?;
     cluster.remove_directory("0")?;
-
-    let refused = Cluster::detach_in(backup.root(), &[later.after_kill().root()]).unwrap_err();
-    assert!(refused.to_string().contains("topic later"), "{refused}");
-    for [own, other] in [[&later, &altered], [&altered, &later]] {
+    for [own, other] in [[&whole, &without], [&without, &whole]] {
         let refused = Cluster::detach_in(own.root(), &[other.root()]).unwrap_err();
-        assert!(refused.to_string().contains("other settings"), "{refused}");
+        assert!(refused.to_string().contains("no catalog"), "{refused}");
     }
-    let report = Cluster::detach_in(later.root(), &[backup.root()])?;
-    assert_eq!(report.group_count, None);
-    let alone = Broker::options().open_in(later.root())?;
-    assert_eq!(values(&alone, "later"), ["kept"]);
-    Ok(())
+    assert_eq!(detach(&without)?.0.group_count, None);
+    assert_filled(&detach(&whole)?.1)
 }
 
 #[test]
@@ -541,8 +527,6 @@ fn a_partition_that_has_lost_its_files_is_never_taken_for_complete() -> Result<(
     assert!(refused.to_string().contains("orders-"), "{refused}");
     assert!(!without_topic.root().names()?.contains(&"orders".into()));
     assert_eq!(count_after(&without_topic, &whole)?, 31);
-    let cluster = without_topic.root().open_directory("~cluster")?;
-    cluster.remove_directory("0")?;
     Cluster::detach_in(older.root(), &[without_topic.root()]).unwrap_err();
     // Neither refusal has taken the journals away.
     let (report, _) = detach(&older.after_kill())?;
