@@ -283,15 +283,20 @@ fn ensure_no_topic_is_left_behind(
     catalog: &CatalogCopy,
     others: &[Survivor],
 ) -> Result<()> {
-    // A backup has no journals, which would notice a topic whose files are gone.
-    if is_backup(own)? {
-        let present = topic_ids(broker)?;
-        let listed = catalog.state.iter().flat_map(|state| &state.catalog.topics);
-        let missing = BTreeMap::from_iter(listed.filter(|(id, _)| !present.contains(id)));
-        for other in others {
-            let found = other.read(topic_ids)?;
-            if let Some(row) = found.iter().find_map(|id| missing.get(id)) {
-                return Err(other.has_more(&format!("the files of the topic {}", row.name)));
+    let (present, is_own_backup) = (topics_on_disk(broker)?, is_backup(own)?);
+    for other in others {
+        let is_other_backup = is_backup(&*other.cluster)?;
+        let is_lost = |id: u128| match (catalog.has_topic(id), other.catalog.has_topic(id)) {
+            // A backup has no journals, which would notice that the files are gone.
+            (true, _) => is_own_backup,
+            // A backup copies its catalog first, so it can have later topics.
+            (false, false) => is_other_backup,
+            // The newer catalog decides.
+            (false, true) => false,
+        };
+        for (id, name) in other.read(topics_on_disk)? {
+            if !present.contains_key(&id) && is_lost(id) {
+                return Err(other.has_more(&format!("the files of the topic {name}")));
             }
         }
     }
@@ -304,10 +309,10 @@ fn ensure_no_topic_is_left_behind(
     Ok(())
 }
 
-/// The ids of the topics that a directory has files of.
-fn topic_ids(broker: &Broker) -> Result<BTreeSet<u128>> {
+/// The names of the topics that a directory has files of, by id.
+fn topics_on_disk(broker: &Broker) -> Result<BTreeMap<u128, String>> {
     let names = broker.topics()?.into_iter();
-    Result::from_iter(names.map(|name| Ok(broker.topic(&name)?.id())))
+    Result::from_iter(names.map(|name| Ok((broker.topic(&name)?.id(), name))))
 }
 
 /// Without a catalog, it is unknown whose topics and settings are the newer ones.
@@ -331,8 +336,6 @@ fn choose_shards(
     catalog: &CatalogCopy,
     others: &[Survivor],
 ) -> Result<Vec<BTreeSet<u32>>> {
-    // A topic that cannot be opened must not be noticed only after the first change.
-    topic_ids(broker)?;
     let needed = empty_partitions(catalog);
     let mut backups = Vec::new();
     for other in others {
@@ -397,7 +400,7 @@ fn with_advice(error: Error, cluster: &dyn Directory) -> Error {
     };
     let path = cluster.path().join(shard.to_string());
     let loss = match *shard {
-        CATALOG => "the commits of all groups",
+        CATALOG => "the commits of all groups, and without other directories",
         _ => "the last records of this shard",
     };
     let message = format!(
@@ -472,7 +475,7 @@ impl Survivor {
         error!(
             Conflict,
             "{} has {difference}, which would be lost: detach that directory, and name this one \
-             among the others",
+             among the others. If that is refused too, leave out one of the two",
             self.directory.path().display()
         )
     }
@@ -817,6 +820,10 @@ impl<'a> Logs<'a> {
             .and_then(|replica| replica.map(|it| it.replay(&mut effect)).transpose());
         if let Some(state) = replayed.map_err(|error| error.attach(InShard(shard)))? {
             self.lacks_topics |= has_skipped && state.shard.catalog_len > self.catalog_len;
+            // Without a catalog, only the shards remember a topic whose files are gone.
+            let mut ids = state.shard.logs.keys().map(|(id, _)| id);
+            self.lacks_topics |=
+                self.catalog_len == 0 && ids.any(|id| !self.topics.contains_key(id));
             self.merge_purges(state.shard.purges());
         }
         Ok(())

@@ -414,6 +414,17 @@ fn a_directory_that_lacks_a_topic_of_a_newer_one_is_not_detached() -> Result<()>
     let [empty, _, new] = backups_of_three_ages()?;
     let refused = Cluster::detach_in(empty.root(), &[new.root()]).unwrap_err();
     assert!(refused.to_string().contains("topic orders"), "{refused}");
+
+    // This is a backup during which the topic was created: its catalog is the earlier one.
+    let overtaken = new.after_kill();
+    let catalog = |disk: &SimDisk| disk.root().open_directory("~cluster")?.open("catalog");
+    let (from, to) = (catalog(&empty)?, catalog(&overtaken)?);
+    let mut bytes = vec![0; from.len()? as usize];
+    from.read_at(&mut bytes, 0)?;
+    to.truncate(0)?;
+    to.write_at(&bytes, 0)?;
+    let refused = Cluster::detach_in(empty.root(), &[overtaken.root()]).unwrap_err();
+    assert!(refused.to_string().contains("topic orders"), "{refused}");
     Cluster::detach_in(new.root(), &[empty.root()]).map(drop)
 }
 
@@ -428,6 +439,9 @@ fn a_directory_without_a_catalog_is_detached_only_by_itself() -> Result<()> {
         let refused = Cluster::detach_in(own.root(), &[other.root()]).unwrap_err();
         assert!(refused.to_string().contains("no catalog"), "{refused}");
     }
+    let without_topic = without.after_kill();
+    without_topic.root().remove_directory("orders")?;
+    assert!(detach(&without_topic)?.0.lacks_topics);
     assert_eq!(detach(&without)?.0.group_count, None);
     assert_filled(&detach(&whole)?.1)
 }
