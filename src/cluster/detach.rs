@@ -35,6 +35,7 @@ use crate::record::{
     BatchRef, FRAME_LEN, Outcome, Record, Revision, SealedBatch, Timestamp, TopicPartition, place,
 };
 use crate::storage::log::{OffsetQuery, Purges};
+use crate::storage::settings::{KafkaConfigs, TopicDefinition, TopicOptions};
 use crate::storage::shard_map::SHARD_COUNT_MAX;
 use crate::storage::topic_kind::{ACLS_TOPIC, USERS_TOPIC};
 use crate::sys::disk::Directory;
@@ -284,35 +285,56 @@ fn ensure_no_topic_is_left_behind(
     others: &[Survivor],
 ) -> Result<()> {
     let (present, is_own_backup) = (topics_on_disk(broker)?, is_backup(own)?);
+    // The files of a backup are newer than its catalog, and those of a broker are older.
+    let listed = topics_in_catalog(catalog)?;
+    let kept = if is_own_backup { &present } else { &listed };
     for other in others {
         let is_other_backup = is_backup(&*other.cluster)?;
-        let is_lost = |id: u128| match (catalog.has_topic(id), other.catalog.has_topic(id)) {
+        let listed_there = topics_in_catalog(&other.catalog)?;
+        for (id, topic) in other.read(topics_on_disk)? {
+            let name = &topic.0;
             // A backup has no journals, which would notice that the files are gone.
-            (true, _) => is_own_backup,
-            // A backup copies its catalog first, so it can have later topics.
-            (false, false) => is_other_backup,
-            // The newer catalog decides.
-            (false, true) => false,
-        };
-        for (id, name) in other.read(topics_on_disk)? {
-            if !present.contains_key(&id) && is_lost(id) {
+            if is_own_backup && listed.contains_key(&id) && !present.contains_key(&id) {
                 return Err(other.has_more(&format!("the files of the topic {name}")));
+            }
+            let is_in = |topics: &Topics| topics.get(&id) == Some(&topic);
+            if is_other_backup && !is_in(&listed_there) && !is_in(kept) {
+                let change = format!("a change of the topic {name} from the time of the backup");
+                return Err(other.has_more(&change));
             }
         }
     }
     let newest = others.iter().max_by_key(|it| it.catalog.catalog_end());
     if let Some(newest) = newest.filter(|it| it.catalog.catalog_end() > catalog.catalog_end())
-        && let Some(difference) = find_difference(catalog, &newest.catalog)?
+        && let Some(difference) = find_difference(kept.clone(), catalog, &newest.catalog)?
     {
         return Err(newest.has_more(&format!("a newer catalog with {difference}")));
     }
     Ok(())
 }
 
-/// The names of the topics that a directory has files of, by id.
-fn topics_on_disk(broker: &Broker) -> Result<BTreeMap<u128, String>> {
+/// The name of a topic, and its settings apart from the count of partitions.
+type NamedSettings = (String, (TopicOptions, KafkaConfigs));
+
+/// By id.
+type Topics = BTreeMap<u128, NamedSettings>;
+
+fn to_entry(name: &str, topic: TopicDefinition) -> (u128, NamedSettings) {
+    let settings = (topic.options.partitions(1), topic.kafka_configs);
+    (topic.id, (name.to_owned(), settings))
+}
+
+fn topics_on_disk(broker: &Broker) -> Result<Topics> {
     let names = broker.topics()?.into_iter();
-    Result::from_iter(names.map(|name| Ok((broker.topic(&name)?.id(), name))))
+    Result::from_iter(names.map(|name| Ok(to_entry(&name, broker.topic(&name)?.definition()))))
+}
+
+fn topics_in_catalog(catalog: &CatalogCopy) -> Result<Topics> {
+    let rows = catalog
+        .state
+        .iter()
+        .flat_map(|it| it.catalog.topics.values());
+    Result::from_iter(rows.map(|row| Ok(to_entry(&row.name, parse_settings(&row.settings)?))))
 }
 
 /// Without a catalog, it is unknown whose topics and settings are the newer ones.
@@ -601,19 +623,14 @@ fn ensure_journal_completes(cluster: &dyn Directory, shard: u32, mut ends: Ends)
     Ok(())
 }
 
-/// Describes something that a `newer` catalog has and `own` lacks. Added partitions do not count,
+/// Describes something that a `newer` catalog has and the own directory lacks. Added partitions do not count,
 /// because they come with their records.
-fn find_difference(own: &CatalogCopy, newer: &CatalogCopy) -> Result<Option<String>> {
-    let topics_of = |copy: &CatalogCopy| {
-        let rows = copy.state.iter().flat_map(|state| &state.catalog.topics);
-        Result::<BTreeMap<_, _>>::from_iter(rows.map(|(id, row)| {
-            let topic = parse_settings(&row.settings)?;
-            let settings = (topic.options.partitions(1), topic.kafka_configs);
-            Ok((*id, (row.name.clone(), settings)))
-        }))
-    };
-    let mut own_topics = topics_of(own)?;
-    for (id, (name, settings)) in topics_of(newer)? {
+fn find_difference(
+    mut own_topics: Topics,
+    own: &CatalogCopy,
+    newer: &CatalogCopy,
+) -> Result<Option<String>> {
+    for (id, (name, settings)) in topics_in_catalog(newer)? {
         match own_topics.remove(&id) {
             None => return Ok(Some(format!("the topic {name}"))),
             Some((_, own)) if own != settings => {

@@ -245,11 +245,6 @@ impl CatalogCopy {
         JournalEnd::at(self.state.as_ref().and_then(|state| state.applied))
     }
 
-    pub(super) fn has_topic(&self, id: u128) -> bool {
-        let mut states = self.state.iter();
-        states.any(|state| state.catalog.topics.contains_key(&id))
-    }
-
     /// How many entries of the catalog's journal this has seen.
     pub(super) fn entry_count(&self) -> u64 {
         self.state.as_ref().map_or(0, |state| state.digest().count)

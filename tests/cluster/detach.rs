@@ -409,20 +409,41 @@ fn a_backup_that_is_mended_from_an_older_one_keeps_its_later_topics_at_any_power
     Ok(())
 }
 
+/// The backup that begins at the moment of `earlier`, and copies the topics at that of `later`.
+fn with_catalog_of(earlier: &SimDisk, later: &SimDisk) -> Result<SimDisk> {
+    let backup = later.after_kill();
+    let catalog = |disk: &SimDisk| disk.root().open_directory("~cluster")?.open("catalog");
+    let (from, to) = (catalog(earlier)?, catalog(&backup)?);
+    let mut bytes = vec![0; from.len()? as usize];
+    from.read_at(&mut bytes, 0)?;
+    to.truncate(0)?;
+    to.write_at(&bytes, 0)?;
+    Ok(backup)
+}
+
+#[test]
+fn settings_that_have_changed_during_a_backup_are_not_left_behind() -> Result<()> {
+    let (_network, servers) = three();
+    let (broker, [old, new]) = (&servers[0].broker, [7, 8].map(SimDisk::new));
+    fill(broker)?;
+    broker.backup_in(old.root())?;
+    broker.alter_topic("orders", |options| options.batch_bytes_max(2 << 20))?;
+    broker.backup_in(new.root())?;
+    let overtaken = with_catalog_of(&old, &new)?;
+
+    let refused = Cluster::detach_in(old.root(), &[overtaken.root()]).unwrap_err();
+    assert!(refused.to_string().contains("topic orders"), "{refused}");
+    Cluster::detach_in(new.after_kill().root(), &[overtaken.root()])?;
+    Cluster::detach_in(overtaken.root(), &[old.root(), new.root()]).map(drop)
+}
+
 #[test]
 fn a_directory_that_lacks_a_topic_of_a_newer_one_is_not_detached() -> Result<()> {
     let [empty, _, new] = backups_of_three_ages()?;
     let refused = Cluster::detach_in(empty.root(), &[new.root()]).unwrap_err();
     assert!(refused.to_string().contains("topic orders"), "{refused}");
 
-    // This is a backup during which the topic was created: its catalog is the earlier one.
-    let overtaken = new.after_kill();
-    let catalog = |disk: &SimDisk| disk.root().open_directory("~cluster")?.open("catalog");
-    let (from, to) = (catalog(&empty)?, catalog(&overtaken)?);
-    let mut bytes = vec![0; from.len()? as usize];
-    from.read_at(&mut bytes, 0)?;
-    to.truncate(0)?;
-    to.write_at(&bytes, 0)?;
+    let overtaken = with_catalog_of(&empty, &new)?;
     let refused = Cluster::detach_in(empty.root(), &[overtaken.root()]).unwrap_err();
     assert!(refused.to_string().contains("topic orders"), "{refused}");
     Cluster::detach_in(new.root(), &[empty.root()]).map(drop)
