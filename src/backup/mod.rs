@@ -144,12 +144,8 @@ impl Broker {
         let replicas = Replicas::find(self)?;
         let _lock = schedule::lock(&*directory, Maintenance::Background)?;
         let mut backup = Backup::begin(source, overlays, replicas, directory)?;
-        let staged = retry(|| backup.stage()).and_then(|()| {
-            backup
-                .replicas
-                .iter_mut()
-                .try_for_each(Replicas::read_purges)
-        });
+        let staged = retry(|| backup.stage())
+            .and_then(|()| backup.replicas.iter_mut().try_for_each(Replicas::finish));
         if let Err(error) = staged {
             backup.discard_staged();
             return Err(error);

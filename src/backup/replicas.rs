@@ -68,9 +68,9 @@ impl Replicas {
         self.catalog.shards.contains(&shard)
     }
 
-    /// Notes which tombstones the partitions may lack. Call this when they are copied.
-    pub(super) fn read_purges(&mut self) -> Result<()> {
-        super::retry(|| self.catalog.read_purges(&*self.directory))
+    /// Notes what may have changed while the partitions were copied. Call this afterwards.
+    pub(super) fn finish(&mut self) -> Result<()> {
+        super::retry(|| self.catalog.finish(&*self.directory))
     }
 
     /// Stores the copy of the catalog in a backup that has none.
@@ -108,7 +108,7 @@ impl CatalogCopy {
         match self.never_exists {}
     }
 
-    fn read_purges(&mut self, _: &dyn Directory) -> Result<()> {
+    fn finish(&mut self, _: &dyn Directory) -> Result<()> {
         match self.never_exists {}
     }
 

@@ -288,6 +288,12 @@ fn ensure_no_topic_is_left_behind(
     // The files of a backup are newer than its catalog, and those of a broker are older.
     let listed = topics_in_catalog(catalog)?;
     let kept = if is_own_backup { &present } else { &listed };
+    let newest = others.iter().max_by_key(|it| it.catalog.catalog_end());
+    if let Some(newest) = newest.filter(|it| it.catalog.catalog_end() > catalog.catalog_end())
+        && let Some(difference) = find_difference(kept.clone(), catalog, &newest.catalog)?
+    {
+        return Err(newest.has_more(&format!("a newer catalog with {difference}")));
+    }
     for other in others {
         let is_other_backup = is_backup(&*other.cluster)?;
         let listed_there = topics_in_catalog(&other.catalog)?;
@@ -298,17 +304,13 @@ fn ensure_no_topic_is_left_behind(
                 return Err(other.has_more(&format!("the files of the topic {name}")));
             }
             let is_in = |topics: &Topics| topics.get(&id) == Some(&topic);
-            if is_other_backup && !is_in(&listed_there) && !is_in(kept) {
-                let change = format!("a change of the topic {name} from the time of the backup");
+            let may_be_newer =
+                other.catalog.end_after_copy > catalog.catalog_end() || !is_in(&listed_there);
+            if is_other_backup && may_be_newer && !is_in(kept) {
+                let change = format!("a state of the topic {name} that may be the newer one");
                 return Err(other.has_more(&change));
             }
         }
-    }
-    let newest = others.iter().max_by_key(|it| it.catalog.catalog_end());
-    if let Some(newest) = newest.filter(|it| it.catalog.catalog_end() > catalog.catalog_end())
-        && let Some(difference) = find_difference(kept.clone(), catalog, &newest.catalog)?
-    {
-        return Err(newest.has_more(&format!("a newer catalog with {difference}")));
     }
     Ok(())
 }

@@ -174,6 +174,10 @@ pub(crate) struct CatalogCopy {
     /// to these counts, and not to those of the logs.
     #[serde(default)]
     pub(super) purges: BTreeMap<PartitionKey, Purges>,
+    /// In a backup: where the catalog's journal ended when all topics were copied. Their settings
+    /// are from some moment between `state` and this.
+    #[serde(default)]
+    pub(super) end_after_copy: JournalEnd,
 }
 
 impl Content for CatalogCopy {
@@ -258,9 +262,12 @@ impl CatalogCopy {
             })
     }
 
-    /// Adds the purges of the data shards in the directory `~cluster`. Call this after the
-    /// partitions were copied, so that it covers all tombstones that the copies lack.
-    pub(crate) fn read_purges(&mut self, directory: &dyn Directory) -> Result<()> {
+    /// Adds what the directory `~cluster` says after the partitions were copied: the end of the
+    /// catalog, and the purges of the data shards, which cover all tombstones that the copies lack.
+    pub(crate) fn finish(&mut self, directory: &dyn Directory) -> Result<()> {
+        if let Some(replica) = StoredReplica::open(directory, CATALOG)? {
+            self.end_after_copy = replica.end()?;
+        }
         let has_positions = |State { catalog, .. }: &State| {
             let mut topics = catalog.topics.values();
             !catalog.coordinator.lock().offsets().groups.is_empty()

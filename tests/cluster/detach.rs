@@ -434,7 +434,24 @@ fn settings_that_have_changed_during_a_backup_are_not_left_behind() -> Result<()
     let refused = Cluster::detach_in(old.root(), &[overtaken.root()]).unwrap_err();
     assert!(refused.to_string().contains("topic orders"), "{refused}");
     Cluster::detach_in(new.after_kill().root(), &[overtaken.root()])?;
-    Cluster::detach_in(overtaken.root(), &[old.root(), new.root()]).map(drop)
+    Cluster::detach_in(overtaken.root(), &[new.root()])?;
+
+    // The setting is changed back, so the files of this backup agree with its catalog.
+    let (long, meanwhile) = (SimDisk::new(9), SimDisk::new(10));
+    let (other, target) = (servers[1].broker.clone(), meanwhile.root());
+    let once = std::sync::Once::new();
+    long.on_sync(move || {
+        once.call_once(|| {
+            let alter = |bytes| other.alter_topic("orders", |it| it.batch_bytes_max(bytes));
+            alter(3 << 20).unwrap();
+            other.backup_in(target.clone()).unwrap();
+            alter(2 << 20).unwrap();
+        });
+    });
+    broker.backup_in(long.root())?;
+    let refused = Cluster::detach_in(meanwhile.root(), &[long.root()]).unwrap_err();
+    assert!(refused.to_string().contains("topic orders"), "{refused}");
+    Ok(())
 }
 
 #[test]
