@@ -141,7 +141,8 @@ pub(super) fn detach(
     options.peers = Some(Arc::new(Offline));
     let broker = options.open_in(directory.clone())?;
     // After a refusal, the directory has to be unlocked at once, because the next attempt may name it.
-    let report = recover(&broker, own, others).inspect_err(|_| drop(broker.close()))?;
+    let report =
+        recover(&broker, directory.path(), own, others).inspect_err(|_| drop(broker.close()))?;
     // The next open removes a directory with this prefix, if a crash leaves it.
     let removed = format!("{UNNAMED}cluster");
     directory.rename(CLUSTER_DIRECTORY, &removed)?;
@@ -172,12 +173,13 @@ fn cluster_directory(directory: &dyn Directory) -> Result<Arc<dyn Directory>> {
 /// Takes the steps 1 to 4. All changes are durable when this returns.
 fn recover(
     broker: &Broker,
+    path: &Path,
     own: Arc<dyn Directory>,
     others: &[Arc<dyn Directory>],
 ) -> Result<DetachReport> {
     let catalog = CatalogCopy::read(&own).map_err(|error| with_advice(error, &*own))?;
     if !others.is_empty() {
-        ensure_has_catalog(broker.path(), &catalog)?;
+        ensure_has_catalog(path, &catalog)?;
     }
     let others = others.iter().map(|other| Survivor::open(other, &catalog));
     let others = others.collect::<Result<Vec<_>>>()?;
@@ -285,11 +287,14 @@ fn ensure_no_topic_is_left_behind(
     others: &[Survivor],
 ) -> Result<()> {
     let (present, is_own_backup) = (topics_on_disk(broker)?, is_backup(own)?);
-    // The files of a backup are newer than its catalog, and those of a broker are older.
+    // A broker's topics follow its catalog. Those of a backup stay as they are, and can be newer or
+    // older than its catalog. So for a backup, an equal catalog can say something else too.
     let listed = topics_in_catalog(catalog)?;
     let kept = if is_own_backup { &present } else { &listed };
     let newest = others.iter().max_by_key(|it| it.catalog.catalog_end());
-    if let Some(newest) = newest.filter(|it| it.catalog.catalog_end() > catalog.catalog_end())
+    let may_differ =
+        |end| end > catalog.catalog_end() || is_own_backup && end == catalog.catalog_end();
+    if let Some(newest) = newest.filter(|it| may_differ(it.catalog.catalog_end()))
         && let Some(difference) = find_difference(kept.clone(), catalog, &newest.catalog)?
     {
         return Err(newest.has_more(&format!("a newer catalog with {difference}")));

@@ -435,6 +435,10 @@ fn settings_that_have_changed_during_a_backup_are_not_left_behind() -> Result<()
     assert!(refused.to_string().contains("topic orders"), "{refused}");
     Cluster::detach_in(new.after_kill().root(), &[overtaken.root()])?;
     Cluster::detach_in(overtaken.root(), &[new.root()])?;
+    // This catalog has a change that the broker had not applied yet.
+    let ahead = with_catalog_of(&new, &old)?;
+    let refused = Cluster::detach_in(ahead.root(), &[new.root()]).unwrap_err();
+    assert!(refused.to_string().contains("topic orders"), "{refused}");
 
     // The setting is changed back, so the files of this backup agree with its catalog.
     let (long, meanwhile) = (SimDisk::new(9), SimDisk::new(10));
